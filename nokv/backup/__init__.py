@@ -8,6 +8,7 @@ The public functions are in `create`, `follow`, `restore` (with `verify`), `prun
     changes.py    finds the rows that have changed; runs.py stores them, with an index of frames.py
     repository.py opens a repository: a folder (storage.py), or S3, GCS or Azure (objects.py, aws.py, azure.py)
     listing.py    encodes the list of one backup's files; catalog.py finds all backups and chooses one
+    history.py    places a backup in a history, and decides which history of a source is the current one
     restore.py    restores or checks a backup; building.py prepares the directory
     follow.py     runs one recording.py after the other: a base, and the chain.py of changes that follows it
     tail.py       reads the changes of a directory, and cluster_tail.py those of a cluster; replay.py restores them

@@ -8,10 +8,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
-__all__ = ["has_ended", "in_background", "in_parallel", "result_of"]
+from nokv.env.clock import SystemClock
+from nokv.env.ports import Clock
+
+__all__ = ["Ports", "has_ended", "in_background", "in_parallel", "result_of"]
 
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
@@ -34,6 +38,26 @@ def in_background(work: Callable[[], _T]) -> Future[_T]:
 
     threading.Thread(target=run, name="nokv-backup", daemon=True).start()
     return future
+
+
+class Start(Protocol):
+    """Begins work that may block, and returns its future. The work runs once: on another thread, later, or at once."""
+
+    def __call__(self, work: Callable[[], _T], /) -> Future[_T]: ...
+
+
+@dataclass(slots=True, frozen=True)
+class Ports:
+    """The clock and the background work of a backup, which a simulator replaces. The repository is a port as well."""
+
+    clock: Clock = field(default_factory=SystemClock)
+    start: Start = in_background
+    """For the work of a follower, which never waits for it."""
+    start_transfer: Start = in_background
+    """For the requests of an upload, which waits for them."""
+
+    def monotonic_s(self) -> float:
+        return self.clock.monotonic_ns() / 1e9
 
 
 def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:

@@ -28,8 +28,8 @@ PUT, EXPIRING_PUT = 1, 2  # the kinds of a table's entries
 _EXPIRY = struct.Struct("<Q")
 
 
-def write_database(files: Files, directory: str, families: Mapping[str, int], rows: Iterable[FamilyRow]) -> None:
-    """Fill the empty `directory` with `rows`, which are sorted by family and key.
+def write_database(files: Files, directory: str, families: Mapping[str, int], rows: Iterable[FamilyRow]) -> int:
+    """Fill the empty `directory` with `rows`, which are sorted by family and key, and return its sequence.
 
     The directory becomes a database only at the end, and is durable then.
     """
@@ -40,6 +40,7 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
     manifest_number = len(tables) + 1  # the tables have the numbers from 1
     sequence = new_history_sequence(SEQUENCE)
     write_manifest(files, directory, manifest_number, metas, dict(families), sequence, FIRST_LOG_NUMBER)
+    return sequence
 
 
 def directory_ids(cluster_ids: Mapping[str, int]) -> dict[str, int]:

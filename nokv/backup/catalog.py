@@ -21,10 +21,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain
+from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain, read_tip
+from nokv.backup.history import Histories, History, by_history
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored, list_backups
+from nokv.backup.times import format_time
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
 
@@ -39,11 +41,15 @@ __all__ = [
     "Catalog",
     "Freshness",
     "choose",
+    "choose_by_id",
+    "choose_source",
+    "describe",
     "freshness",
     "is_marker",
     "newest",
     "next_id_ms",
     "read_catalog",
+    "read_histories",
     "source_tag",
 ]
 
@@ -59,7 +65,7 @@ _FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
 _TAG_DIGITS = 4
 _RANDOM_DIGITS = 4
 CHAINS_WATCHED = 3
-"""`freshness` reads this many of a source's newest chains to find the one that reaches furthest."""
+"""This many of a history's newest chains are read to find the one that reaches furthest."""
 
 
 @dataclass(slots=True)
@@ -142,6 +148,17 @@ class Catalog:
                 raise UsageError(f"{text} fits several sources: {', '.join(matches)}", hint="give its full name")
         raise NotFound(f"there is no backup of {text}", hint=f"the sources are: {', '.join(names) or 'none'}")
 
+    def may_have(self, source: str) -> bool:
+        """Return True if a backup that was committed, even an unreadable one, may be of this source."""
+        try:
+            self.find_source(source)
+        except NotFound:
+            unknown = (self.damaged | self.archived).keys() - self.known.keys()
+            # A source that is given by a part of its name has another tag.
+            named = {source_tag(name) for name in self.sources(self.committed())}
+            return any(_tag_of(backup_id) not in named for backup_id in unknown)
+        return True
+
 
 def _folder_of(path: str) -> str:
     """Return the folder, which is the id of a backup, of a path such as ID/NAME."""
@@ -177,11 +194,15 @@ def next_id_ms(storage: Storage, name: str, now_ms: int) -> int:
 def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
     """List the repository, and read the lists of its backups. Those that `earlier` knows are not read again."""
     catalog = Catalog()
-    if earlier is not None:  # a list never changes
-        catalog.known, catalog.lists = dict(earlier.known), dict(earlier.lists)
     for stored in list_backups(storage):
         folder, _, name = stored.path.partition("/")
         catalog.folders.setdefault(folder, {})[name] = stored
+    if earlier is not None:
+        for folder, backup in earlier.known.items():
+            # A list never changes, but it may have been lost or overwritten.
+            listed = catalog.folders.get(folder, {}).get(BACKUP_FILE)
+            if listed is not None and listed == earlier.folders.get(folder, {}).get(BACKUP_FILE):
+                catalog.known[folder], catalog.lists[folder] = backup, earlier.lists[folder]
     for folder in sorted(catalog.folders):
         try:
             try:
@@ -203,6 +224,24 @@ def _interleaved(sources: Iterable[list[Backup]]) -> list[Backup]:
     return list(heapq.merge(*sources, key=lambda backup: backup.data_ms))
 
 
+def read_histories(storage: Storage, catalog: Catalog, backups: list[Backup]) -> Histories:
+    """Return the histories of these backups of one source, which are given oldest first."""
+    return Histories(
+        [
+            History(group, read_tip(storage, group[-1], catalog.followed(group)[-CHAINS_WATCHED:]))
+            for group in by_history(backups)
+        ]
+    )
+
+
+def describe(history: History) -> str:
+    """Return the words by which a user can tell a history from the others."""
+    lineage = history.lineage
+    begun = f", begun by a {lineage.forks[-1].reason}" if lineage.forks else ""
+    written = "a damaged end" if history.tip.is_damaged else f"last write by {format_time(history.tip.written_ms)}"
+    return f"history {history.id} ({lineage.location}{begun}, {written})"
+
+
 def newest(place: Repository) -> dict[str, int]:
     """Return the Unix time in milliseconds of the newest backed-up data of each source."""
     return freshness(place).newest_ms
@@ -214,13 +253,17 @@ class Freshness(NamedTuple):
     newest_ms: dict[str, int]
     chains: dict[str, Chain]
     """For each source that a follower keeps, the chain that it has written last."""
+    rivals: dict[str, str]
+    """For each source in which several histories have gone on, a sentence that names them."""
 
     def followers(self, now_s: float) -> dict[str, dict[str, Any]]:
         """Return the lag and the state of each source's follower. An idle one reports only with its heartbeat."""
         followers = {}
         for name, chain in self.chains.items():
             lag_s = max(int(now_s - physical_ms(chain.until) / 1000), 0)
-            if chain.ending is not None and chain.ending is not Ending.CONTINUED:
+            if name in self.rivals:
+                followers[name] = {"lag_s": lag_s, "state": "branched", "why": self.rivals[name]}
+            elif chain.ending is not None and chain.ending is not Ending.CONTINUED:
                 followers[name] = {"lag_s": lag_s, "state": "ended", "why": chain.ending.value}
             elif lag_s > SILENCE_S_MAX:
                 followers[name] = {"lag_s": lag_s, "state": "stalled", "why": "the follower has stalled or died"}
@@ -232,8 +275,15 @@ class Freshness(NamedTuple):
 def freshness(place: Repository) -> Freshness:
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    result = Freshness({}, {})
+    result = Freshness({}, {}, {})
     for name, backups in catalog.sources().items():
+        if len(by_history(backups)) > 1:  # The backups of a stale machine must not hide that the others are old.
+            histories = read_histories(storage, catalog, backups)
+            *rivals, current = histories.current()
+            if rivals:
+                result.rivals[name] = f"{' and '.join(map(describe, [*rivals, current]))} have all gone on"
+            latest = [one for one, ends_ms in histories.line(current) if ends_ms is None]
+            backups = sorted((backup for one in latest for backup in one.backups), key=lambda backup: backup.id)
         result.newest_ms[name] = backups[-1].data_ms
         if chains := [read_chain(storage, base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]:
             # An older chain counts only while it is open, as that of a second follower is.
@@ -370,6 +420,9 @@ def _is_at_most(backup: Backup, at: int | None) -> bool:
 def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int | None) -> bool:
     """Return True if a backup that is not complete may have newer data. `other` is None if its list is unknown."""
     if other is not None and other.name == chosen.name:
+        ancestors = [fork.parent for fork in chosen.history.forks] if chosen.history else []
+        if other.history_id not in (chosen.history_id, *ancestors):
+            return _is_at_most(other, at)  # It may show that its own history has gone on.
         return other.order > chosen.order and _is_at_most(other, at)
 
     # Only the ids can be compared, and an id gives the time at which its backup began.
@@ -379,42 +432,53 @@ def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int |
     return began_later or began_after_chosen_data
 
 
-def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | None, at: int | None) -> Backup:
-    """Return the backup with this id, or the one with the newest data up to the timestamp `at`.
+def choose_by_id(catalog: Catalog, place: str, backup_id: str) -> Backup:
+    """Return the backup with this id. Raises Corruption if it is not committed, and NotFound."""
+    if catalog.is_committed(backup_id):
+        return catalog.known[backup_id]  # a restore does not need every file
+    if why := catalog.not_whole().get(backup_id):
+        raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")
+    raise NotFound(f"{place} holds no backup {backup_id}", hint=f"nokv backup list {shlex.quote(place)}")
 
-    Raises Corruption if that might be a backup that is not complete, and UsageError if there are several sources to
-    choose from.
-    """
-    listing = f"nokv backup list {shlex.quote(place)}"
-    if backup_id is not None:
-        if catalog.is_committed(backup_id):
-            return catalog.known[backup_id]  # a restore does not need every file
-        if why := catalog.not_whole().get(backup_id):
-            raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")
-        raise NotFound(f"{place} holds no backup {backup_id}", hint=listing)
 
-    # 1. Decide on the source. Backups of release 0.2.0 have no name, and count as those of any source of their kind.
+def choose_source(catalog: Catalog, place: str, source: str | None) -> list[Backup]:
+    """Return the complete backups of this source, or of the only one. Raises UsageError if there are several."""
     sources = catalog.sources()
     if source is not None and sources:
-        name = catalog.find_source(source)
-        sources = {name: sources[name]} if name in sources else {}
-    named = {backups[0].name for backups in sources.values()} - {""}
-    if len(named) > 1 or len({backups[-1].source for backups in sources.values()}) > 1:
-        raise UsageError(f"{place} holds backups of {', '.join(sources)}", hint="choose one with --source NAME")
+        return sources.get(catalog.find_source(source), [])
+    # Backups of release 0.2.0 have no name, and count as those of any source of their kind.
+    named = [backups for backups in sources.values() if backups[0].name]
+    unnamed = [backups for backups in sources.values() if not backups[0].name]
+    kinds = {backups[0].source for backups in sources.values()}
+    if len(named) > 1 or len(kinds) > 1:
+        newest_first = sorted(sources.items(), key=lambda item: -item[1][-1].data_ms)
+        listed = (f"{name} (newest backup: {format_time(backups[-1].data_ms)})" for name, backups in newest_first)
+        raise UsageError(f"{place} holds backups of {', '.join(listed)}", hint="choose one with --source NAME")
+    return [backup for backups in (*unnamed, *named) for backup in backups]
 
-    # 2. Take its newest complete backup.
-    fitting = [[backup for backup in backups if _is_at_most(backup, at)] for backups in sources.values()]
-    chosen = max((backups[-1] for backups in fitting if backups), key=lambda backup: backup.id, default=None)
 
-    # 3. Make sure that no unreadable backup is the better choice.
-    tags = {"", *map(source_tag, named)}
+def choose(catalog: Catalog, place: str, backups: list[Backup], at: int | None, *, is_named: bool) -> Backup:
+    """Return the one of `backups` with the newest data up to the timestamp `at`. They are given oldest first.
+
+    `is_named` is True if the user has named their source. Raises Corruption if the right one might be a backup that is
+    not complete.
+    """
+    listing = f"nokv backup list {shlex.quote(place)}"
+    fitting = [backup for backup in backups if _is_at_most(backup, at)]
+    chosen = fitting[-1] if fitting else None
+    if chosen is not None and backups[: len(fitting)] != fitting:
+        # It was made after a backup of a later time, so a clock was wrong, and the nearest time is the better guess.
+        chosen = max(reversed(fitting), key=lambda backup: backup.data_ms)
+
+    # Make sure that no unreadable backup is the better choice.
+    tags = {"", *(source_tag(name) for name in {backup.name for backup in backups} if name)}
     for other, why in sorted((catalog.damaged | catalog.archived).items(), reverse=True):
         if chosen is None:
             may_be_meant = True
         elif _tag_of(other) in tags:
             may_be_meant = _may_be_newer(catalog.known.get(other), other, chosen, at)
         else:  # It is of another source, which the user may mean unless --source was given.
-            may_be_meant = source is None
+            may_be_meant = not is_named
         if may_be_meant:
             older = f"--backup {chosen.id} restores the newest complete one" if chosen else f"see {listing}"
             hint = f"if the repository is still being copied, wait for that; otherwise {older}"
@@ -422,5 +486,5 @@ def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | No
                 f"backup {other} may be the one to restore, but cannot be read: {why}", path=place, hint=hint
             )
     if chosen is None:
-        raise NotFound(f"{place} holds no complete backup" + (" that is old enough" if sources else ""), hint=listing)
+        raise NotFound(f"{place} holds no complete backup" + (" that is old enough" if backups else ""), hint=listing)
     return chosen

@@ -21,12 +21,14 @@ from typing import NamedTuple
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.backup.background import in_parallel
+from nokv.backup.history import Tip
 from nokv.backup.listing import Backup
-from nokv.backup.storage import CHANGES, UNFINISHED_SUFFIX, Storage
+from nokv.backup.storage import CHANGES, UNFINISHED_SUFFIX, Archived, Storage
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import Corruption
 
 __all__ = [
+    "BATCH_HEADER",
     "END",
     "HEARTBEAT_S",
     "SILENCE_S_MAX",
@@ -38,9 +40,12 @@ __all__ = [
     "Span",
     "decode_changes",
     "delete_chain",
+    "download_changes",
     "encode_changes",
     "end_of_ms",
+    "newest_chain",
     "read_chain",
+    "read_tip",
 ]
 
 HEARTBEAT_S = 720.0
@@ -54,6 +59,7 @@ _MAGIC = b"NoKVCHG\0"
 _PREFIX = struct.Struct("<8sI")  # magic, checksum of the rest
 _HEADER = struct.Struct("<BQQQH")  # version, the positions before and after, size of the body, size of the path
 _ENTRY = struct.Struct("<BQI")  # kind, timestamp, size
+BATCH_HEADER = struct.Struct("<QI")  # the first sequence of a write batch, and the number of its operations
 END = "END"  # an empty file that follows the last object of a chain, so that its loss can be noticed
 _FAMILIES, _BATCH = 1, 2  # the kinds of entries
 # The name of an object, as `Link.path` writes it: its number, `since`, `until`, and the ending of a last object.
@@ -71,6 +77,8 @@ class Ending(enum.Enum):
     REPLACED = "the source was replaced, or lost writes"
     PROMOTED = "the directory was promoted"
     CLOCK = "the clock was set back"
+    JUMPED = "the clock has jumped ahead"
+    BEHIND = "the follower was too far behind to catch up"
     FAILED = "the source could not be read"
 
 
@@ -206,6 +214,59 @@ def _list_chain(storage: Storage, base: Backup) -> Chain:
             chain.links.append(Link(int(number), int(since), int(until), ending, stored.size))
     chain.links.sort(key=lambda link: link.number)
     return chain
+
+
+def download_changes(storage: Storage, base: Backup, link: Link) -> bytes:
+    try:
+        return b"".join(storage.read(link.path(base.id)))
+    except FileNotFoundError:
+        raise Corruption("an object of changes is missing", path=f"{storage.name}/{link.path(base.id)}") from None
+
+
+def _last_changes(storage: Storage, chain: Chain) -> Changes:
+    path = chain.links[-1].path(chain.base.id)
+    return decode_changes(download_changes(storage, chain.base, chain.links[-1]), path, f"{storage.name}/{path}")
+
+
+def newest_chain(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> Chain:
+    """Return the chain with the newest state of one history, whose newest backup is `newest`.
+
+    That may be the chain of an older base, if `create` or a second follower has run."""
+
+    def last_position(chain: Chain) -> int:
+        if not chain.links:
+            return chain.base.timestamp or chain.base.sequence
+        return _last_changes(storage, chain).after
+
+    best = next((chain for chain in chains if chain.base.id == newest.id), Chain(newest, []))
+    for chain in reversed(chains):
+        # A later time alone proves nothing, because the clock may have been set back since.
+        may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
+        if may_be_newer and last_position(chain) >= last_position(best):
+            best = chain
+    return best
+
+
+def read_tip(storage: Storage, newest: Backup, bases: Sequence[Backup]) -> Tip:
+    """Return the newest state of a history, given its newest backup and the bases whose chains may reach further."""
+
+    def tip_of(base: Backup) -> Tip:
+        return Tip(base.position, base.history.written_ms if base.history else base.data_ms, base.data_ms, base.digest)
+
+    try:
+        chain = newest_chain(storage, newest, [read_chain(storage, base) for base in bases])
+        tip = tip_of(chain.base)._replace(seen_ms=physical_ms(chain.until))
+        if not chain.links:
+            return tip._replace(is_damaged=chain.base in bases)
+        changes = _last_changes(storage, chain)
+    except (Corruption, Archived):
+        return tip_of(newest)._replace(is_damaged=True)
+
+    # The first entry has the time of the chain's last write. Release 0.9.0 has left it out.
+    written = changes.entries[0].timestamp if chain.base.history and changes.entries else chain.until
+    if not written:
+        return tip
+    return Tip(written if chain.base.source == "cluster" else changes.after, physical_ms(written), tip.seen_ms)
 
 
 def delete_chain(storage: Storage, base_id: str) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,15 +14,20 @@ from nokv.backup.cluster_scans import KeyRange, Page, divide, read_ahead
 from nokv.backup.cluster_times import check_issued
 from nokv.backup.transfer.cluster import AsyncClusterRows
 from nokv.backup.transfer.digest import ContentDigest
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
-from nokv.errors import NoKVError
+from nokv.client.routing.routes import Route
+from nokv.cluster.keyspace import HISTORY_KEY
+from nokv.engine.directory.history import Identity, decode_identity
+from nokv.errors import Busy, NoKVError
+from nokv.rpc.region import EPOCH_JUMP, Region
 from nokv.rpc.tls import load_tls
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["ClusterReader", "name_of_cluster"]
+__all__ = ["ClusterReader", "is_recovered", "name_of_cluster", "read_regions"]
 
 
 def name_of_cluster(client: Any) -> str:
@@ -30,10 +36,30 @@ def name_of_cluster(client: Any) -> str:
     return f"cluster:{known or ','.join(sorted(client.coordinators))}"
 
 
+async def read_regions(backend: Any) -> list[Region]:
+    """Return the regions in order, each at least as new as in the last answer to this client. etcd has none."""
+
+    async def region_of(route: Route) -> Region:
+        return route.region
+
+    regions: list[Region] = []
+    while isinstance(backend, ClusterBackend) and (not regions or regions[-1].end_key):
+        key = regions[-1].end_key if regions else b""
+        regions.append(await backend.sender.at(key, region_of, backend.deadlines.deadline(None)))
+    return regions
+
+
+def is_recovered(before: Sequence[Region], after: Sequence[Region]) -> bool:
+    """Return True if a region has been recovered, and so may have lost writes, between two calls of `read_regions`."""
+    ends = [region.end_key for region in before[:-1]]
+    return any(region.epoch.is_recovered_since(before[bisect_right(ends, region.start_key)].epoch) for region in after)
+
+
 class ClusterReader:
     """Reads the rows of a cluster from one snapshot, which it keeps until it is closed.
 
-    `families` gives each family the id that it has in the rows, and `seen` is the digest of the rows so far."""
+    `families` gives each family the id that it has in the rows, and `seen` is the digest of the rows so far. `seed`
+    is the directory from which the cluster has grown, if the promotion has recorded it."""
 
     def __init__(self, coordinators: Sequence[str], *, at: int, timeout_s: float, tls_dir: str | None) -> None:
         """Take the snapshot at the timestamp `at`, or at the present one if that is 0."""
@@ -49,11 +75,30 @@ class ClusterReader:
                 check_issued(at, self.timestamp, store.client.coordinators, self._tls)
                 self.timestamp = self._run(store.pin(at, renew_ms=HOLD_MS))
             self.catalog = self._run(store.catalog())
+            self.regions = self._run(read_regions(store.client.backend))
+            self.seed = self._run(self._read_seed()) if self.regions else None
         except BaseException:
             self.close()
             raise
         self.families = directory_ids(self.catalog.ids)
         self.name = name_of_cluster(store.client)
+        recoveries = max(
+            (min(one.epoch.version, one.epoch.conf_version) // EPOCH_JUMP for one in self.regions), default=0
+        )
+        self.identity = (self.seed or Identity())._replace(
+            location=self.name, incarnation=recoveries, position=self.timestamp
+        )
+
+    async def _read_seed(self) -> Identity | None:
+        backend = self._store.client.backend
+        deadline = backend.deadlines.deadline(None)
+        (record,) = await backend.read_keys([HISTORY_KEY], self.timestamp, deadline, follower=False)
+        return None if record is None else decode_identity(record, "the cluster's record of its history")
+
+    def check_not_recovered(self) -> None:
+        """Raise Busy if the rows may mix the states before and after a recovery."""
+        if is_recovered(self.regions, self._run(read_regions(self._store.client.backend))):
+            raise Busy("a region was recovered while the cluster was being read", hint="run the command again")
 
     def now(self) -> int:
         """Return a new timestamp of the cluster. Unlike `timestamp()`, it does not keep versions for ten minutes."""

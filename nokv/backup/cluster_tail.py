@@ -7,15 +7,17 @@ takes a timestamp once a second, and asks each region for everything up to it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from itertools import count, groupby
 from operator import attrgetter
 
 from nokv._ext.base.batch import WriteBatch
+from nokv.backup.catalog import Catalog as BackupCatalog
 from nokv.backup.chain import Ending, Entry
-from nokv.backup.cluster import ClusterReader, name_of_cluster
-from nokv.backup.create import upload_cluster
+from nokv.backup.cluster import ClusterReader, is_recovered, read_regions
+from nokv.backup.create import name_in, upload_cluster
+from nokv.backup.storage import Storage
 from nokv.backup.tail import READ_BYTES, Broken, Reading, Start
 from nokv.backup.upload import Created, Upload
 from nokv.client.cluster_backend import ClusterBackend
@@ -40,7 +42,7 @@ from nokv.cluster.keyspace import (
 )
 from nokv.cluster.mvcc.changes import EXPIRY, RawChange
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
-from nokv.errors import NotSupported, PreconditionFailed, WrongCluster
+from nokv.errors import NotSupported, PreconditionFailed, RetryError, Unavailable, WrongCluster
 
 __all__ = ["ClusterTail", "Translator"]
 
@@ -55,10 +57,13 @@ _PLACEHOLDER_SEQUENCE = 1  # An encoded batch needs a sequence number, which a r
 
 
 class ClusterTail:
-    """Implements `Tail`. A change has the timestamp of its commit, however late it is read."""
+    """Implements `Tail`. A change has the timestamp of its commit, however late it is read.
 
-    def __init__(self, coordinators: Sequence[str], tls_dir: str | None) -> None:
-        self._coordinators = coordinators
+    `find_coordinators` returns the addresses that the cluster has now. It may raise Unavailable."""
+
+    def __init__(self, find_coordinators: Callable[[], Sequence[str]], tls_dir: str | None) -> None:
+        self._find_coordinators = find_coordinators
+        self._coordinators = coordinators = find_coordinators()
         self._tls_dir = tls_dir
         self._run = LoopThread.shared().run
         client = connect_async(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir)
@@ -69,7 +74,7 @@ class ClusterTail:
             self._backend = client.backend
             self._run(self._connect())
             self._resources = stack.pop_all()
-        self.name = name_of_cluster(client)
+        self.knows_times = True
         self.private = True
         self.poll_s = POLL_S
         self._lister = ChangeLister(self._backend.sender, with_expiries=True)
@@ -79,11 +84,17 @@ class ClusterTail:
         # True after a fetch that stopped early or failed, because `_now` pins only the changes after its timestamp.
         self._pin_needs_renewal = False
 
+    def default_name(self, storage: Storage, earlier: BackupCatalog | None) -> str:
+        with closing(ClusterReader(self._coordinators, at=0, timeout_s=TIMEOUT_S, tls_dir=self._tls_dir)) as reader:
+            name, _ = name_in(storage, reader, earlier)
+        return name
+
     def begin(self) -> Start:
         reader = ClusterReader(self._coordinators, at=0, timeout_s=BASE_TIMEOUT_S, tls_dir=self._tls_dir)
         self._reader = reader
         self._base_resources = self._resources.enter_context(ExitStack())
         self._base_resources.enter_context(closing(reader))
+        self._regions = reader.regions
         self._order = ChangeOrder(ALL_KEYS, reader.timestamp)
         self._translator = Translator(reader.catalog, reader.families)
         return Start(reader.timestamp, reader.timestamp, reader.families)
@@ -95,15 +106,30 @@ class ClusterTail:
     def read(self) -> Reading:
         try:
             is_current = self._run(self._fetch())
+            regions = self._run(read_regions(self._backend))
+        except (Unavailable, RetryError) as error:
+            if set(self._find_coordinators()).isdisjoint(self._coordinators):
+                raise Broken(Ending.REPLACED, "its folder names other machines now") from error
+            raise
         except WrongCluster as error:
             raise Broken(Ending.REPLACED, error) from error
         except PreconditionFailed as error:
             raise Broken(Ending.MISSED, error) from error
+        # The changes of a recovered region continue an older state than the one that the chain has.
+        if is_recovered(self._regions, regions):
+            raise Broken(Ending.REPLACED, "a region has been recovered")
+        self._regions = regions
         changes = self._released
         self._released = []
         self._released_bytes = 0
         until = self._order.released_ts
         return Reading(self._translator.entries(changes), until, until, is_current=is_current)
+
+    def held_bytes(self) -> int:
+        return 0  # The cluster itself limits the time for which it keeps changes.
+
+    def stop_reading(self) -> None:
+        self._released = []
 
     def close(self) -> None:
         self._resources.close()

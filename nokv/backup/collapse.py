@@ -16,6 +16,7 @@ from nokv.backup.building import building
 from nokv.backup.bulk import FamilyRow, write_database
 from nokv.backup.transfer.bulk import StageProgress
 from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
+from nokv.engine.directory.history import Branch, write_identity
 from nokv.engine.keyversions import write_origin
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
@@ -84,7 +85,11 @@ def _copy(
                 say(f"{source.seen.keys:,} keys, {source.seen.bytes >> 20:,} MiB")
             yield from ((number, *row) for row in page)
 
-    write_database(OsFiles(), directory, source.families, rows())
+    start = write_database(OsFiles(), directory, source.families, rows())
+    parent = source.identity
+    reason = "collapse" if parent.location else "recovery"  # A stopped store is what is left of its cluster.
+    branch = Branch(reason, parent.database, source.timestamp, start, parent.location, {})
+    write_identity(OsFiles(), directory, parent.branched(branch))
     _read_back(directory, lasting, progress)
     seen = source.seen
     return ClusterCopy(source.timestamp, seen.digest, seen.keys, seen.bytes, tuple(source.left_out()))

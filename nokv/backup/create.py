@@ -2,15 +2,13 @@
 
 The source is only read. Each function takes a folder or a URL as `place`, stores what has changed since the previous
 backup, and returns when that has been read back and committed. With `full` it shares no file with earlier backups.
-`source` names the database in the repository; the default is HOST:PATH, or the id of the cluster. With `must_exist`, a
-repository that holds no backup yet is refused with NotFound.
+`source` names the database in the repository. The default is HOST:PATH, and for a cluster see `name_in`. With
+`must_exist`, a repository that holds no backup yet is refused with NotFound.
 """
 
 from __future__ import annotations
 
-import os
 import shlex
-import socket
 import tempfile
 import time
 from collections import Counter
@@ -19,14 +17,19 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 import nokv
+from nokv.backup.catalog import Catalog, read_catalog
 from nokv.backup.changes import Page, Source
+from nokv.backup.history import Sighting
+from nokv.backup.listing import Backup
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
 from nokv.backup.storage import Storage, list_backups
 from nokv.backup.transfer.directory import DirectoryRows
 from nokv.backup.upload import Created, Progress, Say, Upload
+from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.history import Identity, location_of, read_identity
 from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
 from nokv.engine.directory.privacy import is_private
 from nokv.engine.reader import Reader
@@ -44,7 +47,7 @@ __all__ = [
     "create_from_database",
     "create_from_open_directory",
     "has_holes",
-    "name_of",
+    "name_in",
     "open_repository",
     "upload_cluster",
     "upload_snapshot",
@@ -70,7 +73,7 @@ def create_from_database(
         raise NotSupported(f"{db.path} is {db.mode}: a store's data is not a database without its cluster")
     if _has_unlogged_writes(db):
         db.flush()
-    name, private = source or name_of(db._absolute_path), is_private(db._absolute_path)
+    name, private = source or location_of(db._absolute_path), is_private(db._absolute_path)
     storage = open_repository(place, must_exist=must_exist)
     with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
@@ -108,7 +111,7 @@ def create_from_open_directory(
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
 
     # 2. Upload its rows. The newest writes of an etcd member are only in its Raft log, so that is replayed in a copy.
-    name, private = source or name_of(workdir), is_private(workdir)
+    name, private = source or location_of(workdir), is_private(workdir)
     with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
         if record.role != "etcd":
             return _upload_directory(upload, workdir, files, record.mode)
@@ -116,11 +119,13 @@ def create_from_open_directory(
 
         created_ms = _now_ms()
         with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
-            imported, revision, keys = import_member(workdir, folder)
+            imported, revision, keys, cluster_id = import_member(workdir, folder)
             with nokv.open(imported, read_only=True, mode=record.mode, block_cache_bytes=0) as db:
                 _upload_rows(upload, db, db.families())
             upload.add(MODE_FILE, files.read_file(f"{imported}/{MODE_FILE}"))
-        return upload.commit("etcd", created_ms, sequence=revision, keys=keys)
+        # Any member may be backed up, so the history is that of their cluster.
+        identity = read_identity(files, workdir, revision)._replace(location=f"etcd:{cluster_id:x}", incarnation=0)
+        return upload.commit(Sighting("etcd", identity, created_ms), created_ms, keys=keys)
 
 
 def create_from_cluster(
@@ -144,8 +149,9 @@ def create_from_cluster(
     storage = open_repository(place, must_exist=must_exist)
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
+        name, catalog = (source, None) if source else name_in(storage, cluster)
         with Upload(
-            storage, source or cluster.name, private=True, full=full, say=say, say_file=say_file, progress=progress
+            storage, name, private=True, full=full, say=say, say_file=say_file, progress=progress, earlier=catalog
         ) as upload:
             return upload_cluster(upload, cluster)
 
@@ -154,8 +160,9 @@ def upload_cluster(upload: Upload, cluster: ClusterReader) -> Created:
     """Store and commit the snapshot that `cluster` reads."""
     now = cluster.now()
     upload.add_rows(cluster.families, Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS), cluster.estimate_bytes)
-    digest, keys = cluster.seen.digest, cluster.seen.keys
-    return upload.commit("cluster", _now_ms(), cluster_now=now, timestamp=cluster.timestamp, digest=digest, keys=keys)
+    cluster.check_not_recovered()
+    seen = Sighting("cluster", cluster.identity, physical_ms(cluster.timestamp), cluster.seed, cluster.seen.digest)
+    return upload.commit(seen, _now_ms(), cluster_now=now, keys=cluster.seen.keys)
 
 
 def _has_unlogged_writes(db: nokv.DB) -> bool:
@@ -186,10 +193,10 @@ def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Cre
     with nokv.open(path, read_only=True, mode=mode, files=files, block_cache_bytes=0) as reader:
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
-        return upload_snapshot(upload, reader, _now_ms())
+        return upload_snapshot(upload, reader, read_identity(files, path, reader.sequence), _now_ms())
 
 
-def upload_snapshot(upload: Upload, reader: nokv.DB, created_ms: int) -> Created:
+def upload_snapshot(upload: Upload, reader: nokv.DB, identity: Identity, created_ms: int) -> Created:
     """Store and commit a read-only database, which was opened at `created_ms`."""
     families = dict(reader._versions.families)  # including the hidden ones
     if reader.mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
@@ -201,7 +208,9 @@ def upload_snapshot(upload: Upload, reader: nokv.DB, created_ms: int) -> Created
             error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
         raise
     keys = sum(counts[number] for number in reader.families().values())
-    return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
+    return upload.commit(
+        Sighting("directory", identity, created_ms), created_ms, keys=keys, is_exact=not reader._expiring
+    )
 
 
 def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Counter[int]:
@@ -232,10 +241,28 @@ def open_repository(place: Repository, *, must_exist: bool) -> Storage:
     return storage
 
 
-def name_of(path: str) -> str:
-    """Return the default name of a directory as a source. Unprintable characters are escaped."""
-    name = f"{socket.gethostname()}:{os.path.realpath(path)}"
-    return name if name.isprintable() else ascii(name)[1:-1]  # without the quotes
+def name_in(storage: Storage, cluster: ClusterReader, earlier: Catalog | None = None) -> tuple[str, Catalog]:
+    """Return the default name of a cluster as a source, and the catalog that was read to find it.
+
+    A cluster keeps the name under which it, or the directory from which it has grown, was last backed up."""
+    try:
+        catalog = read_catalog(storage, earlier)
+    except NotFound:  # the first backup creates the repository
+        return cluster.name, Catalog()
+    backups, seed = catalog.committed(), cluster.seed
+
+    def is_of_seed(backup: Backup) -> bool:
+        if seed is None or backup.history is None:
+            return seed is not None and backup.name == seed.location
+        is_in_place = seed.location == backup.history.location or seed.incarnation == backup.history.incarnation
+        return seed.database == backup.history.database and is_in_place
+
+    own = [backup for backup in backups if cluster.name in (backup.name, backup.history and backup.history.location)]
+    found = own or list(filter(is_of_seed, backups))
+    # A name that was given for one backup does not become the default of a database that has its own.
+    names = [backup.name for backup in sorted(found, key=lambda backup: backup.id)] or [cluster.name]
+    defaults = [name for name in names if name in (cluster.name, seed and seed.location)]
+    return (defaults or names)[-1], catalog
 
 
 def _now_ms() -> int:

@@ -20,7 +20,7 @@ from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.backup.listing import BACKUP_FILE, ID
-from nokv.backup.storage import CHANGES, ENCRYPTED, KEY_OBJECT, FolderStorage, Storage, Stored, write_new
+from nokv.backup.storage import CHANGES, ENCRYPTED, KEY_OBJECT, FolderStorage, Storage, Stored, write_new, write_once
 from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, NotAllowed, NotFound, PreconditionFailed, UsageError
 
@@ -28,8 +28,9 @@ __all__ = ["EncryptedStorage", "make_key_file", "read_key_file", "unwrap_key", "
 
 KEY_BYTES = 32
 VERSION = 1
-CACHE_BYTES_MAX = 64 << 20  # of the files that are read in parts; beyond it, the least recently used one goes
 _HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 << 10, 16  # the layout of a Cobblestone message
+_SALT_BYTES, _NONCE_BYTES = 24, 12
+_DERIVATION = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0"
 # The line of a key file: the key and its CRC32C, both in hexadecimal.
 _KEY_LINE = re.compile(r"^nokv-backup-key-1 ([0-9a-f]{64}) ([0-9a-f]{8})\s*$", re.ASCII | re.MULTILINE)
 _KEY_FILE_BYTES_MAX = 4096
@@ -39,6 +40,7 @@ _CHECKSUM = struct.Struct("<I")  # ends a key object
 _KEY_CONTEXT, _FILE_CONTEXT = b"nokv backup key 1", b"nokv backup file 1\0"
 _GUARD = "00000000T000000000Z-00000000"  # the id of a false backup, which makes earlier releases fail (`_key_for`)
 _NO_DATA = ("STARTED", "RUNNING", "ABANDONED")  # the markers of a backup that has failed at its start
+_NOT_AUTHENTIC = "an encrypted file is cut off, has changed, or is in another's place"
 _GUARD_TEXT = b"This repository is encrypted. It needs a release of NoKV after 0.8.0, and --key-file.\n"
 
 
@@ -105,7 +107,7 @@ class EncryptedStorage:
         self._key: bytes | None = None  # the repository's; None until it is unlocked, and while it is empty
         self._folders: set[str] = set()  # the top-level names of the last listing
         self._lock = threading.RLock()
-        self._cache: dict[str, bytes] = {}  # the most recently used one is last
+        self._header = "", b""  # the path and the header of the file that was last read in part
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         listing = [*self._inner.list(folder and _stored_path(folder))]
@@ -123,13 +125,18 @@ class EncryptedStorage:
         return _decrypt(key, _FILE_CONTEXT + path.encode(), self._inner.read(stored), f"{self.name}/{stored}")
 
     def read_part(self, path: str, offset: int, size: int) -> bytes:
-        """Read the whole file, because the library decrypts only from the start, and keep it for the next call."""
-        with self._lock:
-            data = self._cache.pop(path, b"") or b"".join(self.read(path))
-            self._cache[path] = data  # it is the most recently used one now
-            while sum(map(len, self._cache.values())) > CACHE_BYTES_MAX:
-                del self._cache[next(iter(self._cache))]
-        return data[offset : offset + size]
+        """Download and authenticate only the chunks that hold these bytes."""
+        if (key := self._key or self._unlock(self._inner.list())) is None:
+            raise FileNotFoundError(f"{self.name}/{path}")
+        stored, stride = _stored_path(path), _CHUNK_BYTES + _TAG_BYTES
+        known_path, header = self._header
+        if known_path != path:
+            header = self._inner.read_part(stored, 0, _HEADER_BYTES)
+            self._header = path, header
+        first, end = offset // _CHUNK_BYTES, -(-(offset + size) // _CHUNK_BYTES)
+        chunks = self._inner.read_part(stored, _HEADER_BYTES + first * stride, (end - first) * stride)
+        data = _decrypt_chunks(key, _FILE_CONTEXT + path.encode(), header, first, chunks, f"{self.name}/{stored}")
+        return data[offset - first * _CHUNK_BYTES :][:size]
 
     def etag(self, path: str) -> str | None:
         return self._inner.etag(_stored_path(path))
@@ -217,7 +224,7 @@ class EncryptedStorage:
     def _store_key(self, user_key: bytes, key: bytes) -> str:
         """Write a new key object, read it back, and return its name."""
         name, data = f"KEY-{secrets.token_hex(8)}", wrap_key(user_key, key)
-        self._inner.write(name, data, private=False)
+        write_once(self._inner, name, data, private=False)
         if b"".join(self._inner.read(name)) != data:
             raise Corruption("the repository returned other bytes than it was given", path=f"{self.name}/{name}")
         return name
@@ -264,4 +271,30 @@ def _decrypt(key: bytes, context: bytes, pieces: Iterable[Buffer], path: str) ->
             yield decryptor.update(piece)
         yield decryptor.finalize()
     except InvalidTag:
-        raise Corruption("an encrypted file is cut off, has changed, or is in another's place", path=path) from None
+        raise Corruption(_NOT_AUTHENTIC, path=path) from None
+
+
+def _decrypt_chunks(key: bytes, context: bytes, header: bytes, first: int, chunks: bytes, path: str) -> bytes:
+    """Decrypt consecutive chunks of a message, beginning with the number `first`.
+
+    Cobblestone is designed for this, but the library only decrypts from the start. This function never encrypts, so a
+    mistake in it could only refuse a file."""
+    from cryptography.exceptions import InvalidTag
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+    from cryptography.hazmat.primitives.hashes import SHA512
+    from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
+
+    salt, commitment = header[:_SALT_BYTES], header[_SALT_BYTES:]
+    size = KEY_BYTES + _NONCE_BYTES + _HEADER_BYTES - _SALT_BYTES
+    derived = HKDFExpand(SHA512(), size, _DERIVATION + salt + context).derive(key)
+    cipher, base_nonce = AESGCM(derived[:KEY_BYTES]), int.from_bytes(derived[KEY_BYTES : KEY_BYTES + _NONCE_BYTES])
+    stride = _CHUNK_BYTES + _TAG_BYTES
+    try:
+        if not secrets.compare_digest(commitment, derived[KEY_BYTES + _NONCE_BYTES :]):
+            raise InvalidTag
+        return b"".join(
+            cipher.decrypt((base_nonce ^ number).to_bytes(_NONCE_BYTES), chunks[start : start + stride], None)
+            for number, start in enumerate(range(0, len(chunks), stride), first)
+        )
+    except InvalidTag:
+        raise Corruption(_NOT_AUTHENTIC, path=path) from None

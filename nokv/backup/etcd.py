@@ -25,8 +25,8 @@ ATTEMPTS_MAX = 50
 DAMAGED_COPIES_MAX = 5  # a copy of a log that is being written can look damaged, but not each time
 
 
-def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
-    """Make such a directory in `scratch`. Return its path, its revision and its number of keys."""
+def import_member(workdir: str, scratch: str) -> tuple[str, int, int, int]:
+    """Make such a directory in `scratch`. Return its path, its revision, its number of keys and its cluster's id."""
     copy, imported = f"{scratch}/copy", f"{scratch}/imported"
     damaged = 0
     for _ in range(ATTEMPTS_MAX):
@@ -49,7 +49,7 @@ def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
             with dump_directory(copy) as dump:
                 live: set[bytes] = set()
                 load_directory(imported, dataclasses.replace(dump, changes=_tracked(dump, live)))
-                return imported, dump.revision, len(live)
+                return imported, dump.revision, len(live), dump.cluster_id
         except Corruption as error:
             damaged += 1
             if damaged == DAMAGED_COPIES_MAX:

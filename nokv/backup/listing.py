@@ -14,18 +14,23 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from nokv.cluster.timestamps import physical_ms
+from nokv.engine.directory.history import check_fields
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
 
 __all__ = [
     "BACKUP_FILE",
+    "EARLIER",
     "FORMAT",
+    "HISTORIES_FORMAT",
     "ID",
     "RUNS_FORMAT",
     "RUN_FILE",
     "SIZE_MAX",
     "Backup",
     "BackupFile",
+    "Fork",
+    "Lineage",
     "decode_backup",
     "encode_backup",
     "id_ms",
@@ -34,7 +39,11 @@ __all__ = [
 ]
 
 BACKUP_FILE = "BACKUP.json"
-FORMAT = 3
+FORMAT = 4
+HISTORIES_FORMAT = 4
+"""The first format that records the history of a backup."""
+EARLIER = "earlier"
+"""The history of all backups of a source in an earlier format."""
 RUNS_FORMAT = 3
 """The first format that stores rows in runs, and commits with a marker."""
 SIZE_MAX = 256 << 20
@@ -86,6 +95,35 @@ class BackupFile:
 
 
 @dataclass(slots=True, frozen=True)
+class Fork:
+    """The point at which a history has left its parent (history.py)."""
+
+    reason: str
+    parent: str  # the id of that history
+    database: int  # the id of its database
+    position: int  # the last position of the parent that the new history includes
+    start: int  # the position of the new history before its first own write
+    ends_ms: int  # from this time on, the parent's states no longer count
+    known: dict[str, int]  # the positions up to which it has knowingly left other histories behind
+    replaced: list[str]  # the histories whose database has given its place to the new one
+
+
+@dataclass(slots=True, frozen=True)
+class Lineage:
+    """The history that a backup belongs to, and its place in it."""
+
+    id: str
+    database: int = 0  # this and the next two are those of the source's `Identity`
+    location: str = ""
+    incarnation: int = 0
+    position: int = 0  # of the last write
+    written_ms: int = 0  # the last write was not later than this
+    after_ms: int = 0  # the last time that the repository had of this history or its parent before, or 0
+    era: int = 0  # rises when the source's clock is found to have gone back
+    forks: tuple[Fork, ...] = ()  # oldest first
+
+
+@dataclass(slots=True, frozen=True)
 class Backup:
     """Describes one backup.
 
@@ -109,6 +147,16 @@ class Backup:
     salt: str = "0" * 32  # of the fingerprints in its runs
     live_bytes: int = 0  # the size of the source's keys and values
     row_bytes: int = 0  # the size of the keys and values in its runs
+    history: Lineage | None = field(default=None, hash=False)  # new in format 4
+
+    @property
+    def history_id(self) -> str:
+        return self.history.id if self.history else EARLIER
+
+    @property
+    def position(self) -> int:
+        """The sequence, the timestamp or the revision of its last write, or a later one."""
+        return self.history.position if self.history else self.timestamp or self.sequence
 
     @property
     def data_ms(self) -> int:
@@ -117,7 +165,7 @@ class Backup:
 
     @property
     def order(self) -> tuple[int, int, int, str]:
-        """Sorts the backups of one source by the age of their data, even if a clock was set back."""
+        """Sorts the backups of one history by the age of their data, even if a clock was set back."""
         return self.epoch, self.timestamp or self.sequence, self.created_ms, self.id
 
     @property
@@ -146,6 +194,8 @@ class Backup:
 
 def encode_backup(backup: Backup) -> bytes:
     body = asdict(backup)
+    if backup.history is None:
+        del body["history"]
     return json.dumps({"format": body.pop("format"), "crc32c": f"{json_checksum(body):08x}", "backup": body}).encode()
 
 
@@ -159,7 +209,7 @@ def decode_backup(data: bytes, path: str) -> Backup:
         version, body, found = document["format"], document["backup"], document["crc32c"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
-    if type(version) is not int or version not in (1, 2, FORMAT):
+    if type(version) is not int or version not in range(1, FORMAT + 1):
         raise Corruption("unknown format of a backup", path=path, expected=FORMAT, found=version, hint="upgrade nokv")
     if not isinstance(body, dict) or found != f"{json_checksum(body):08x}":
         raise Corruption("the checksum of a backup's list is wrong", path=path, found=found)
@@ -167,8 +217,9 @@ def decode_backup(data: bytes, path: str) -> Backup:
     # 2. Make the objects.
     try:
         files = tuple(_file(entry) for entry in body["files"])
-        backup = Backup(**{**body, "files": files}, format=version)
-    except (KeyError, TypeError, ValueError) as error:
+        history = _lineage(body["history"]) if "history" in body else None
+        backup = Backup(**{**body, "files": files, "history": history}, format=version)
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
 
     # 3. A dataclass checks no types, so check them here.
@@ -179,11 +230,22 @@ def decode_backup(data: bytes, path: str) -> Backup:
         raise Corruption("a field of a backup's list has another type", path=path)
     if type(backup.families) is not dict or not all(type(n) is int and 0 <= n < 256 for n in backup.families.values()):
         raise Corruption("the families of a backup's list are malformed", path=path)
-    # "name" is new in format 2, and "salt" in format 3.
-    has_its_fields = ("name" in body, "salt" in body) == (version > 1, version > 2)
+    # "name" is new in format 2, "salt" in format 3, and "history" in format 4.
+    has_its_fields = ("name" in body, "salt" in body, "history" in body) == (version > 1, version > 2, version > 3)
     if type(backup.private) is not bool or not has_its_fields or not _SALT.fullmatch(backup.salt):
         raise Corruption(f"the fields of a backup's list are not those of format {version}", path=path)
     return backup
+
+
+def _lineage(entry: dict[str, Any]) -> Lineage:
+    """Raise TypeError, KeyError or AttributeError if the record is malformed."""
+    one = Lineage(**{**entry, "forks": tuple(Fork(**fork) for fork in entry["forks"])})
+    numbers = [one.database, one.incarnation, one.position, one.written_ms, one.after_ms, one.era]
+    check_fields(numbers=numbers, texts=[one.id, one.location])
+    for fork in one.forks:
+        numbers = [fork.database, fork.position, fork.start, fork.ends_ms, *fork.known.values()]
+        check_fields(numbers=numbers, texts=[fork.reason, fork.parent, *fork.replaced])
+    return one
 
 
 def _file(entry: dict[str, Any]) -> BackupFile:

@@ -37,6 +37,7 @@ TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
 # The URL of a server. The groups are the host or the IPv6 address, the port with its colon, and the path.
 _ENDPOINT = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[\w./~-]*)?", re.ASCII)
 _FORK_HINT = "obstore's threads do not survive a fork: start workers with spawn, or use no bucket before the fork"
+_CONCURRENT_REQUESTS = ("OperationAborted", "ConditionalRequestConflict")  # the passing kinds of the status 409
 _HINTS = {
     "InvalidAccessKeyId": "check the access key's id",
     "SignatureDoesNotMatch": "check the secret access key",
@@ -282,6 +283,8 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
         return _Empty(said)
     if status in (401, 403) or code in _HINTS or kind in ("PermissionDeniedError", "UnauthenticatedError"):
         return NotAllowed(said, hint=_HINTS.get(code, "check the credentials and their policy"))
+    if (status == 409 or kind == "AlreadyExistsError") and code not in _CONCURRENT_REQUESTS:
+        return NotAllowed(said, hint="the bucket does not let this object be replaced or deleted; check its policy")
     if match := re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", text):
         hint = "AWS_CA_BUNDLE or SSL_CERT_FILE names the certificate of a private authority"
         return NotTrusted(f"{where}: the server's certificate is not trusted: {match[1]}", hint=hint)

@@ -30,18 +30,21 @@ from nokv.backup.catalog import (
     Catalog,
     is_marker,
     read_catalog,
+    read_histories,
 )
 from nokv.backup.chain import SILENCE_S_MAX, Chain, delete_chain, read_chain
+from nokv.backup.history import by_history
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.storage import CHANGES, Archived, Storage, holds
+from nokv.backup.storage import CHANGES, Archived, Storage, holds, write_once
 from nokv.backup.upload import process_space
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = ["Pruned", "expire", "prune", "retained"]
+__all__ = ["Pruned", "discard", "expire", "prune", "retained"]
 
 IDLE_MS_MAX = 6 * 3600 * 1000  # an unfinished backup that stored nothing for this long is abandoned
+GAP_MS_MIN = 60_000  # a shorter gap between backups is never taken for a jump of the clock
 # The files of a database, of which a backup of format 1 or 2 consists.
 _DATABASE_FILE = re.compile(r"[0-9]{6,}\.(sst|val)|MANIFEST-[0-9]+|CURRENT|MODE\.json|ORIGIN-[0-9]+|wal/[0-9]+\.wal")
 
@@ -84,22 +87,24 @@ def prune(
     keep_monthly: int = 0,
     remove: Collection[str] = (),
     source: str | None = None,
+    history: str | None = None,
     dry_run: bool = False,
 ) -> Pruned:
-    """Remove the backups in `remove`, those that no rule keeps, and those whose process has died.
+    """Remove the backups in `remove` or in `history`, those that no rule keeps, and those whose process has died.
 
-    The rules apply to each source separately, and never to what a follower keeps. Raises Corruption, and changes
-    nothing, if a list or the newest kept backup is damaged.
+    The rules apply separately to each source, and to each history with writes that no other one has. They never apply
+    to what a follower keeps. Raises Corruption, and changes nothing, if a list or the newest kept backup is damaged.
     """
     # 1. Check the arguments, and that it is known which files each remaining backup needs.
     policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
-    if min(policy) < 0 or not (any(policy) or remove):
+    if min(policy) < 0 or not (any(policy) or remove or history):
         hint = "--keep-last N, --keep-daily N, --keep-weekly N or --keep-monthly N"
         raise UsageError("say which backups to keep", hint=hint)
     keep = partial(retained, last=keep_last, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly)
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    removed = set(remove)
+    only = None if source is None else catalog.find_source(source)
+    removed = set(remove) | (set() if history is None else _of_history(catalog, history, only))
     complete = {backup.id for backup in catalog.backups}
     if unknown := sorted(removed - complete - catalog.not_whole().keys()):
         raise NotFound(f"{storage.name} holds no backup {unknown[0]}")
@@ -110,10 +115,10 @@ def prune(
         hint = f"restore that file, or remove what needs it: nokv backup prune REPOSITORY {options}"
         raise Corruption(f"backup {lost[0]} is damaged: {catalog.damaged[lost[0]]}", path=storage.name, hint=hint)
 
-    # 2. Apply the rules to each source.
-    only = None if source is None else catalog.find_source(source)
-    for name, backups in catalog.sources(_listed(catalog, removed)).items():
-        if any(policy) and only in (None, name):
+    # 2. Apply the rules to each group.
+    for name, all_backups in catalog.sources(_listed(catalog, removed)).items():
+        is_meant = any(policy) and only in (None, name)
+        for backups in _groups(storage, catalog, all_backups, trust_copies=False) if is_meant else ():
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
             surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
@@ -127,21 +132,53 @@ def prune(
     return _remove(storage, catalog, removed, dry_run=dry_run)
 
 
-def expire(storage: Storage, source: str, now_ms: int) -> Pruned:
+def _of_history(catalog: Catalog, history: str, source: str | None) -> set[str]:
+    """Return the ids of a history's backups. Raises UsageError if several sources have one with this id."""
+    backups = [one for one in catalog.committed() if one.history_id == history and source in (None, one.name)]
+    if not backups:
+        raise NotFound(f"there is no backup of history {history}", hint="nokv backup list shows the histories")
+    if len(names := catalog.sources(backups)) > 1:
+        raise UsageError(f"{', '.join(names)} all have a history {history}", hint="choose one with --source NAME")
+    return {backup.id for backup in backups}
+
+
+def _groups(storage: Storage, catalog: Catalog, backups: list[Backup], *, trust_copies: bool) -> list[list[Backup]]:
+    """Return the backups of one source as `Histories.groups` does. The chains of a single history need no reading."""
+    if len(groups := by_history(backups)) <= 1:
+        return groups
+    return read_histories(storage, catalog, backups).groups(trust_copies=trust_copies)
+
+
+def expire(storage: Storage, source: str, now_ms: int, earlier: Catalog | None = None) -> Pruned:
     """Remove the bases and changes of a source that are older than its follower keeps. Other backups stay."""
-    catalog = read_catalog(storage)
-    backups = catalog.sources().get(source, [])
-    followed = catalog.followed(backups)
-    # Another follower, which keeps everything, may have made the newest base just now.
-    has_period = bool(followed and catalog.keep_s(followed[-1].id))
-    older = {base.id for base in followed[:-1]} if has_period else set()
-    return _remove(storage, catalog, older - _kept_by_followers(storage, catalog, backups, older, now_ms))
+    catalog = read_catalog(storage, earlier)
+    removed: set[str] = set()
+    # In some containers each start looks like a copy, and `--keep` promises nothing beyond its period.
+    for backups in _groups(storage, catalog, catalog.sources().get(source, []), trust_copies=True):
+        followed = catalog.followed(backups)
+        # Another follower, which keeps everything, may have made the newest base just now.
+        has_period = bool(followed and catalog.keep_s(followed[-1].id))
+        older = {base.id for base in followed[:-1]} if has_period else set()
+        removed |= older - _kept_by_followers(storage, catalog, backups, older, now_ms)
+    return _remove(storage, catalog, removed)
+
+
+def discard(storage: Storage, backup_id: str) -> None:
+    """Delete a base that has failed before it could commit, and its chain. No other backup can use its files."""
+    names = {stored.path.partition("/")[2] for stored in storage.list(backup_id)}
+    if names and ABANDONED not in names:
+        _mark(storage, backup_id, ABANDONED)
+        names.add(ABANDONED)
+    delete_chain(storage, backup_id)
+    # The markers go last, so that a prune finishes the work if this is interrupted.
+    for name in sorted(filter(_is_ours, names), key=lambda name: (name == ABANDONED, is_marker(name))):
+        storage.delete(f"{backup_id}/{name}")
 
 
 def _kept_by_followers(
     storage: Storage, catalog: Catalog, backups: list[Backup], ids: set[str], now_ms: int
 ) -> set[str]:
-    """Return those of `ids` that must stay for the sake of a follower. `backups` are one source's, oldest first.
+    """Return those of `ids` that must stay for the sake of a follower. `backups` are one group, oldest first.
 
     The period is that of the newest follower, or the longest of those that are running. The last backup from before the
     period stays too, because after a long pause it is the only copy of the data as it was. A follower without a period
@@ -162,13 +199,20 @@ def _kept_by_followers(
         if base is followed[-1] or may_run(read_chain(storage, base))
     )
 
-    # 2. Keep the bases within it, beginning with the last backup before it.
+    # 2. Keep the bases within it, beginning with the last backup before it. A clock that is ahead shows as a gap, so
+    # the longest gap does not count towards the period.
+    newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
     cutoff_ms = now_ms - keep_s * 1000
+    gaps_ms = [now_ms - newest_ms]
+    for backup in backups:
+        if backup.history and backup.history.after_ms and cutoff_ms < backup.data_ms <= now_ms + GAP_MS_MIN:
+            gaps_ms.append(backup.data_ms - backup.history.after_ms)
+    if keep_s and max(gaps_ms) > GAP_MS_MIN:
+        cutoff_ms -= max(gaps_ms)
     first = max((index for index, backup in enumerate(backups) if backup.data_ms <= cutoff_ms), default=0)
     kept = {base.id for base in catalog.followed(backups[first:] if keep_s else ())}
 
     # 3. Keep an older base whose chain may still grow, reaches into the period, or is ahead of the newest backup.
-    newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
     for chain in (read_chain(storage, base) for base in followed if base.id in ids - kept):
         if may_run(chain) or physical_ms(chain.until) > min(cutoff_ms, newest_ms):
             kept.add(chain.base.id)
@@ -273,7 +317,7 @@ def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:
 
 def _mark(storage: Storage, folder: str, marker: str) -> None:
     with contextlib.suppress(FileExistsError):  # another prune was faster
-        storage.write(f"{folder}/{marker}", b"", private=False)
+        write_once(storage, f"{folder}/{marker}", b"", private=False)
 
 
 def _is_busy(catalog: Catalog, pruned: set[str]) -> bool:

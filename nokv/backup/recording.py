@@ -1,43 +1,48 @@
 """Stores one base and the chain of changes that follows it.
 
-Three threads work on a recording, so that neither a long base nor a slow bucket keeps it from reading its source:
+A `Recording` is a state machine that the follower's thread drives. That thread reads the source, and puts the changes
+of about a second into the outbox as one object. All requests to the repository are background work, so that neither a
+long base nor a slow bucket keeps it from reading:
 
-    base     takes the snapshot, starts the other two, and stores the base
-    reader   polls the tail, and puts the changes of about a second into the outbox as one object
-    sender   stores the objects in order, and repeats each one until that succeeds
+    prepare   connects, lists the repository, and takes the snapshot
+    send      stores the objects of the outbox in order. It is repeated until that succeeds
+    base      stores the snapshot, once the first object is there
+    clean up  removes a base that has failed
 
-The outbox is bounded. While it is full, the reader waits. The source then either still has the changes afterwards, or
+The outbox is bounded. While it is full, nothing is read. The source then either still has the changes afterwards, or
 the chain ends with a named gap.
 """
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
-from nokv.backup.background import in_background
-from nokv.backup.catalog import FOLLOWED, PRUNED
+from nokv.backup.background import Ports
+from nokv.backup.catalog import FOLLOWED, PRUNED, Catalog
 from nokv.backup.chain import END, HEARTBEAT_S, Ending, Entry, Link, delete_chain, encode_changes
+from nokv.backup.create import open_repository
 from nokv.backup.listing import BACKUP_FILE, Backup
-from nokv.backup.storage import CHANGES, Storage
+from nokv.backup.prune import discard
+from nokv.backup.storage import CHANGES, Storage, write_once
 from nokv.backup.tail import Broken, Reading, Start, Tail
-from nokv.backup.upload import Upload
-from nokv.errors import NoKVError, NotSupported, PreconditionFailed, RetryError, Unavailable
+from nokv.backup.upload import Say, Upload
+from nokv.errors import NoKVError, NotAllowed, NotSupported, PreconditionFailed, RetryError, Unavailable
 
-__all__ = ["ChainWriter", "Recording"]
+__all__ = ["ChainWriter", "Recording", "Session"]
 
 OBJECT_S = 0.95  # a little less than a second, so that each poll of a cluster makes an object
 OBJECT_BYTES = 4 << 20  # an object ends early at this size, before compression
 ENTRY_BYTES = 100  # the memory of an entry beside its content
 OUTBOX_BYTES_MAX = 64 << 20
 RETRY_S = 1.0
-_NO_TIMESTAMP = 0  # for the first entry of each object, which only repeats the families
 CHECK_S = 10.0  # a busy sender checks this often that its base is still there, and an idle one with each heartbeat
+BEHIND_S = 10.0  # a recording is behind if it has not reached the end of its source's changes for this long
 
 
 class ChainWriter:
@@ -54,7 +59,9 @@ class ChainWriter:
         self.base_id = base_id
         self._before = self._position = start.position  # the positions at which the next object begins and ends
         self._families = start.families
-        self._entries = [Entry(_NO_TIMESTAMP, start.families)]
+        self._first_families = start.families  # as they are before the next object
+        self._entries: list[Entry] = []
+        self._written = 0  # the time of the chain's last entry, if it has one
         # The next object's span. It has no beginning while the times of the last writes are unknown.
         self._since: int | None = start.timestamp
         self._until = start.timestamp
@@ -68,6 +75,11 @@ class ChainWriter:
         That is also the case if the entry has been stored, but in an object whose span ends before its time."""
         return self.pending_bytes > 0 or self._covered < self._newest
 
+    @property
+    def until(self) -> int:
+        """The last time that the chain can restore, once its objects are stored."""
+        return self._until
+
     def must_cut_before(self, reading: Reading) -> bool:
         """Return True if this reading begins a gap. It then needs a new object, because each covers one span."""
         return reading.is_blurred and self._since is not None
@@ -77,7 +89,7 @@ class ChainWriter:
             if isinstance(entry.content, dict):
                 self._families = entry.content
             self.pending_bytes += ENTRY_BYTES + len(entry.content)
-            self._newest = entry.timestamp
+            self._newest = self._written = entry.timestamp
         self._entries += reading.entries
         self._position = reading.position
         if reading.is_blurred:
@@ -90,16 +102,20 @@ class ChainWriter:
         """Return the path and the bytes of the next object. The last one has an `ending`, and may lower `until`."""
         self.objects += 1
         since = self._since or self._until + 1  # A span that begins after its end restores no time.
-        link = Link(self.objects, since, until or self._until, ending)
+        self._until = until or self._until
+        link = Link(self.objects, since, self._until, ending)
         path = link.path(self.base_id)
-        data = encode_changes(path, self._before, self._position, self._entries)
+        # The first entry repeats the families, and tells a reader of this object alone when the last write was.
+        entries = [Entry(self._written, self._first_families), *self._entries]
+        data = encode_changes(path, self._before, self._position, entries)
 
-        # The next object begins where this one ends, and first repeats the families.
+        # The next object begins where this one ends.
         self._before = self._position
         self._covered = self._until
         if self._since:
             self._since = self._until
-        self._entries = [Entry(_NO_TIMESTAMP, self._families)]
+        self._first_families = self._families
+        self._entries = []
         self.total_bytes += self.pending_bytes
         self.pending_bytes = 0
         return path, data
@@ -115,138 +131,273 @@ class _Cancelled(Exception):
     """Unwinds the base of a recording that has been given up."""
 
 
+class _BaseRemoved(PreconditionFailed):
+    """The base of a running chain is gone."""
+
+
+@dataclass(slots=True)
+class Session:
+    """The settings of a follower, and the knowledge that each of its recordings passes on to the next."""
+
+    connect: Callable[[], Tail]
+    storage: Storage
+    ports: Ports
+    say: Say
+    source: str | None
+    keep_s: int
+    must_exist: bool
+    catalog: Catalog | None = None  # the last one that was read, so that its lists are not read again
+    has_lost_writes: bool = False  # the source has lost writes since the last base was begun
+    failed_bases: list[str] = field(default_factory=list)  # the ids of those that are still in the repository
+
+
 class Recording:
-    """A running recording. It owns `tail`. Any thread may use the public members.
+    """One thread calls `step` until `is_finished`, and uses all other members.
 
-    `finished` ends when all threads have, with the error that kept the base from being committed."""
+    `error` is then what has kept the base from being committed, or has made it useless."""
 
-    def __init__(self, storage: Storage, tail: Tail, name: str, keep_s: int, say: Callable[[str], None]) -> None:
-        self.name = name
+    def __init__(self, session: Session) -> None:
         self.base: Backup | None = None
         """Set when the base has been committed. Nothing can be restored before."""
         self.chain: ChainWriter | None = None
-        self.began_s = time.monotonic()
+        """Set when the snapshot has been taken."""
+        self.since = 0
+        """The time of the snapshot."""
+        self.began_s = session.ports.monotonic_s()
         self.is_reading = True
+        self.is_cancelled = self.is_finished = False
+        self.error: BaseException | None = None
         self.problems: dict[str, NoKVError | OSError] = {}
-        """The errors that the reader and the sender are retrying."""
-        self._storage = storage
-        self._tail = tail
-        self._say = say
-        self._outbox: deque[_Object] = deque()
-        self._outbox_bytes = 0
-        self._changed = threading.Condition()  # guards the outbox, and announces changes of it and of the two below
+        """The errors of reading and of sending that are being retried."""
+        self.held_bytes = 0
+        """The size of the unread changes that the source has removed."""
+        self._session = session
+        self._now_s = session.ports.monotonic_s
+        self._resources = ExitStack()
+        self._upload: Upload | None = None
+        self._has_lost_writes = session.has_lost_writes
         self._ending: Ending | None = None
-        self._is_cancelled = False
+        self._reach: int | None = None  # the timestamp at which a chain that is continued may end
+
+        # The sender removes objects from the outbox, and is the only one to count them as sent.
+        self._outbox: deque[_Object] = deque()
+        self._queued_bytes = self._sent_bytes = 0
+
+        # Monotonic times.
         self._read_s = self.began_s  # every write from before this time has been read
         self._stored_s = self.began_s  # every write from before this time has been stored
-        self.finished = in_background(lambda: self._run(keep_s))
+        self._cut_s = self._checked_s = self.began_s  # of the last object, and of the last look at the base
+        self._poll_s = self._retry_s = self.began_s  # of the next read, and of the next attempt to send
+
+        # The background work. `_work` runs one after the other: prepare, base, clean up.
+        self._sending: Future[None] | None = None
+        self._work: Future[Callable[[], None]] | None = session.ports.start(self._prepare)
+        self._is_base_begun = False
 
     @property
     def stored_s(self) -> float | None:
         """The monotonic time before which every write can be restored, or None without a base."""
-        return None if self.base is None or self._is_cancelled else self._stored_s
+        return None if self.base is None or self.is_cancelled else self._stored_s
 
-    def end(self, ending: Ending) -> None:
-        """Read the source once more, store everything, and finish."""
-        with self._changed:
-            self._ending = self._ending or ending
-            self._changed.notify_all()
+    @property
+    def is_open(self) -> bool:
+        """True if it reads the source, and has not been told to end."""
+        return self.is_reading and self._ending is None
 
-    def cancel(self) -> None:
+    @property
+    def is_behind(self) -> bool:
+        return self._now_s() - self._read_s > BEHIND_S
+
+    @property
+    def has_more(self) -> bool:
+        """True if the next step can read more at once."""
+        return self.is_reading and self.chain is not None and not self._is_full and self._poll_s <= self._now_s()
+
+    @property
+    def _is_full(self) -> bool:
+        return self._queued_bytes - self._sent_bytes >= OUTBOX_BYTES_MAX
+
+    def end(self, ending: Ending, reach: int | None = None) -> None:
+        """Read the source up to the present or to the timestamp `reach`, store everything, and finish."""
+        if self._ending is None:
+            self._ending, self._reach, self._poll_s = ending, reach, self._now_s()
+
+    def cancel(self, error: BaseException | None = None) -> None:
         """Finish without storing anything more."""
-        with self._changed:
-            self._is_cancelled = True
-            self._changed.notify_all()
+        if not self.is_cancelled:
+            self.is_cancelled, self.error = True, error
+            self._stop_reading()
+
+    def close(self) -> None:
+        """Give up without a further step. The source is released as soon as no background work uses it."""
+        self.cancel()
+        if self._work is None:
+            self._resources.close()
+        else:
+            self._work.add_done_callback(lambda _: self._resources.close())
+
+    def step(self) -> None:
+        """Take the results of the background work, read the source if that is due, and start further work."""
+        self._collect()
+        if self.is_reading and self.chain is not None:
+            try:
+                self._poll(self.chain)
+            except Broken as error:
+                self._session.say(f"a gap begins, because {error}")
+                self._session.has_lost_writes |= error.ending is Ending.REPLACED
+                self._end_chain(self.chain, error.ending, error.until)
+            except NotSupported as error:
+                self.cancel(error)
+
+        start = self._session.ports.start
+        is_idle = self._work is None and self._sending is None
+        if self.is_cancelled:
+            if is_idle and not self.is_finished:
+                self._work = start(self._clean_up)
+        elif self._outbox and self._sending is None and self._now_s() >= self._retry_s:
+            self._sending = start(partial(self._send, len(self._outbox)))
+        elif is_idle and self.base is not None and not self.is_reading and not self._outbox:
+            self._finish()
+        # Every committed base has its first object, so that a chain without one is known to be lost.
+        if self._sent_bytes and not self._is_base_begun and not self.is_cancelled:
+            self._is_base_begun = True
+            self._work = start(self._store_base)
+
+    def _collect(self) -> None:
+        """Take the results of the background work. That of `_work` is a function which this thread has to call."""
+        if self._work is not None and self._work.done():
+            work, self._work = self._work, None
+            if (error := work.exception()) is None:
+                work.result()()
+            elif self.is_cancelled and not isinstance(error, _Cancelled | NoKVError | OSError):
+                raise error
+            else:
+                self.cancel(error)
+        if self._sending is not None and self._sending.done():
+            error, self._sending = self._sending.exception(), None
+            self.problems.pop("sender", None)
+            if isinstance(error, NoKVError | OSError) and self._is_base_begun and not isinstance(error, _BaseRemoved):
+                self.problems["sender"] = error
+                self._retry_s = self._now_s() + RETRY_S
+            elif error is not None:
+                self.cancel(error)
+
+    def _finish(self) -> None:
+        self.is_finished = True
+        self._resources.close()
 
     # -- the base -----------------------------------------------------------------------------------------------------
-    def _run(self, keep_s: int) -> None:
+    def _prepare(self) -> Callable[[], None]:
         def check_cancelled(_done: int, _total: int) -> None:
-            if self._is_cancelled:
+            if self.is_cancelled:
                 raise _Cancelled
 
-        tail = self._tail
-        threads = []
-        with closing(tail):
-            try:
-                with Upload(
-                    self._storage, self.name, private=tail.private, full=False, say=self._say, progress=check_cancelled
-                ) as upload:
-                    upload.mark(f"{FOLLOWED}{keep_s}")
-                    self._read_s = self._stored_s = time.monotonic()
-                    chain = ChainWriter(upload.id, tail.begin())
-                    self.chain = chain
-                    first = chain.cut()  # every committed base has this object, so an empty chain is a lost one
-                    threads.append(self._start(lambda: self._read(chain)))
-                    self._storage.write(*first, private=tail.private)
-                    threads.append(self._start(self._send))
-                    self.base = tail.store_base(upload).backup
-            except BaseException as error:
-                self.cancel()
-                if not isinstance(error, _Cancelled):
-                    raise
-            finally:
-                errors = [thread.exception() for thread in threads]
-                self.is_reading = False
-        for failure in errors:
-            if failure is not None:
-                raise failure
+        session = self._session
+        self._tail = tail = self._resources.enter_context(closing(session.connect()))
+        open_repository(session.storage, must_exist=session.must_exist)
+        self._discard_failed_bases()
+        upload = Upload(
+            session.storage,
+            session.source or tail.default_name(session.storage, session.catalog),
+            private=tail.private,
+            full=False,
+            say=session.say,
+            progress=check_cancelled,
+            earlier=session.catalog,
+            ports=session.ports,
+        )
+        self._upload = upload
+        upload.has_lost_writes = self._has_lost_writes
+        upload.begin()
+        upload.mark(f"{FOLLOWED}{session.keep_s}")
+        snapshot_s, start = self._now_s(), tail.begin()
 
-    def _start(self, work: Callable[[], None]) -> Future[None]:
-        """Start a thread whose failure ends the others."""
-        future = in_background(work)
-        future.add_done_callback(lambda done: self.cancel() if done.exception() else None)
-        return future
+        def begin_chain() -> None:
+            session.catalog = upload.catalog
+            self._read_s = self._stored_s = self._cut_s = snapshot_s
+            self.since = start.timestamp
+            self.chain = ChainWriter(upload.id, start)
+            self._enqueue(*self.chain.cut())
 
-    # -- the reader ---------------------------------------------------------------------------------------------------
-    def _read(self, chain: ChainWriter) -> None:
+        return begin_chain
+
+    def _store_base(self) -> Callable[[], None]:
+        assert self._upload is not None
+        created = self._tail.store_base(self._upload)
+
+        def announce() -> None:
+            self.base = created.backup
+            if self._has_lost_writes and self.is_reading:
+                self._session.has_lost_writes = False
+
+        return announce
+
+    def _clean_up(self) -> Callable[[], None]:
+        """Remove what a cancelled recording has stored needlessly."""
+        self._resources.close()
+        if self._upload is not None and not self._upload.may_be_committed:
+            self._upload.wait_for_files()
+            self._session.failed_bases.append(self._upload.id)
         try:
-            self._poll(chain)
-            self._enqueue(*chain.cut(self._ending))
-        except Broken as error:
-            self._say(f"a gap begins, because {error}")
-            self._enqueue(*chain.cut(error.ending, error.until))
-        with self._changed:
-            self._enqueue(f"{CHANGES}/{chain.base_id}/{END}", b"")
-            self.is_reading = False
+            if isinstance(self.error, _BaseRemoved) and self.base is not None:
+                delete_chain(self._session.storage, self.base.id)  # No prune would find the objects stored since.
+            if not isinstance(self.error, Unavailable):
+                self._discard_failed_bases()
+        except (NoKVError, OSError) as error:
+            self._session.say(f"could not remove an unfinished base yet: {error}")
+        return self._finish
 
+    def _discard_failed_bases(self) -> None:
+        failed = self._session.failed_bases
+        while failed:
+            try:
+                discard(self._session.storage, failed[-1])
+            except (NotAllowed, PermissionError) as error:
+                self._session.say(f"the unfinished backup {failed[-1]} stays until a prune: {error}")
+            failed.pop()
+
+    # -- reading ------------------------------------------------------------------------------------------------------
     def _poll(self, chain: ChainWriter) -> None:
-        """Read until the recording ends. Raises Broken."""
-        cut_s = time.monotonic()
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._outbox_bytes < OUTBOX_BYTES_MAX or self._is_cancelled)
-                if self._is_cancelled:
-                    return
+        """Read the source once, if that is due. Raises Broken."""
+        began_s = self._now_s()
+        if self._ending is Ending.CONTINUED and self.is_behind and not self._tail.knows_times:
+            raise Broken(Ending.BEHIND)  # The new base has the rest, whose times are lost in any case.
+        if self._is_full:
+            self.held_bytes = self._tail.held_bytes()
+        if self._is_full or began_s < self._poll_s:
+            return
 
-            # 1. Read. Only a read that has begun after `end` is sure to have the last writes.
-            began_s = time.monotonic()
-            is_last = self._ending is not None
-            reading = self._read_once()
-            if reading is not None:
-                if chain.must_cut_before(reading):
-                    self._enqueue(*chain.cut())
-                chain.add(reading)
-                if reading.is_current:
-                    self._read_s = began_s
-
-            # 2. Cut an object. While the sender is busy, changes gather, so a slow bucket gets fewer and larger ones.
-            # No heartbeat is stored while the source is unavailable, because it would cover no further time.
-            is_due = began_s - cut_s >= (OBJECT_S if chain.has_news else HEARTBEAT_S) and not self._outbox
-            has_changes_or_heartbeat = chain.pending_bytes > 0 or reading is not None
-            if (is_due and has_changes_or_heartbeat) or chain.pending_bytes >= OBJECT_BYTES:
+        # 1. Read. The next read follows at once if the source has more changes already.
+        reading = self._read_once()
+        has_more = reading is not None and not reading.is_current
+        self._poll_s = began_s if has_more else began_s + self._tail.poll_s
+        if reading is not None:
+            if chain.must_cut_before(reading):
+                self._session.say(
+                    "a gap begins, because the follower is too far behind to tell the times of the writes"
+                )
                 self._enqueue(*chain.cut())
-                cut_s = began_s
-            elif not chain.has_news and not self._outbox:
-                self._stored_s = self._read_s  # The source is idle, so the repository is current without an object.
+            chain.add(reading)
+            if reading.is_current:
+                self._read_s = began_s
+        self.held_bytes = self._tail.held_bytes() if has_more else 0
 
-            # 3. Wait for the next poll, unless the source has more changes already.
-            if reading is not None and not reading.is_current:
-                continue
-            if is_last:
+        # 2. End the chain, if it has all that it needs.
+        if self._ending is not None:
+            has_reached = self._reach is not None and chain.until >= self._reach
+            if has_reached or (reading.is_current if reading else self._ending is Ending.STOPPED):
+                self._end_chain(chain, self._ending)
                 return
-            with self._changed:
-                pause_s = began_s + self._tail.poll_s - time.monotonic()
-                self._changed.wait_for(lambda: self._ending is not None or self._is_cancelled, pause_s)
+
+        # 3. Cut an object. While the sender is busy, changes gather, so a slow bucket gets fewer and larger ones.
+        # No heartbeat is stored while the source is unavailable, because it would cover no further time.
+        is_due = began_s - self._cut_s >= (OBJECT_S if chain.has_news else HEARTBEAT_S) and not self._outbox
+        has_changes_or_heartbeat = chain.pending_bytes > 0 or reading is not None
+        if (is_due and has_changes_or_heartbeat) or chain.pending_bytes >= OBJECT_BYTES:
+            self._enqueue(*chain.cut())
+            self._cut_s = began_s
+        elif not chain.has_news and not self._outbox:
+            self._stored_s = self._read_s  # The source is idle, so the repository is current without an object.
 
     def _read_once(self) -> Reading | None:
         """Return None if the source is unavailable for now."""
@@ -262,45 +413,34 @@ class Recording:
         self.problems.pop("reader", None)
         return reading
 
+    def _end_chain(self, chain: ChainWriter, ending: Ending, until: int | None = None) -> None:
+        self._enqueue(*chain.cut(ending, until))
+        self._enqueue(f"{CHANGES}/{chain.base_id}/{END}", b"")
+        self._stop_reading()
+
+    def _stop_reading(self) -> None:
+        if self.is_reading and self.chain is not None:
+            self._tail.stop_reading()
+        self.is_reading = False
+
     def _enqueue(self, path: str, data: bytes) -> None:
-        with self._changed:
-            self._outbox.append(_Object(path, data, self._read_s))
-            self._outbox_bytes += len(data)
-            self._changed.notify_all()
+        self._queued_bytes += len(data)
+        self._outbox.append(_Object(path, data, self._read_s))
 
-    # -- the sender ---------------------------------------------------------------------------------------------------
-    def _send(self) -> None:
-        """Store the objects of the outbox in order. Raises PreconditionFailed if the base disappears."""
-        checked_s = time.monotonic()
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._outbox or not self.is_reading or self._is_cancelled)
-                if self._is_cancelled or not self._outbox:
-                    return
-                path, data, current_s = self._outbox[0]
-            try:
-                if self.base is not None and time.monotonic() - checked_s >= CHECK_S:
-                    if not self._is_in_repository(self.base):
-                        break
-                    checked_s = time.monotonic()
-                self._storage.write(path, data, private=self._tail.private)
-            except (NoKVError, OSError) as error:
-                self.problems["sender"] = error
-                with self._changed:
-                    self._changed.wait_for(lambda: self._is_cancelled, RETRY_S)
-                continue
-            self.problems.pop("sender", None)
-            with self._changed:
-                self._stored_s = current_s
-                self._outbox_bytes -= len(self._outbox.popleft().data)
-                self._changed.notify_all()
-
-        # The base is gone, so its chain is useless, and no prune would find the objects that were stored since.
-        self.cancel()
-        delete_chain(self._storage, self.base.id)
-        raise PreconditionFailed(f"the base {self.base.id} has been removed from {self._storage.name}")
-
-    def _is_in_repository(self, base: Backup) -> bool:
-        """Return False if the base has been pruned, or the repository has been emptied or unmounted."""
-        names = {stored.path.partition("/")[2] for stored in self._storage.list(base.id)}
-        return BACKUP_FILE in names and PRUNED not in names
+    # -- sending ------------------------------------------------------------------------------------------------------
+    def _send(self, count: int) -> None:
+        """Store the first objects of the outbox. Raises _BaseRemoved, and the errors of the repository."""
+        storage = self._session.storage
+        for _ in range(count):
+            if self.is_cancelled:
+                return
+            if self.base is not None and self._now_s() - self._checked_s >= CHECK_S:
+                names = {stored.path.partition("/")[2] for stored in storage.list(self.base.id)}
+                if BACKUP_FILE not in names or PRUNED in names:  # The repository may also be emptied or unmounted.
+                    raise _BaseRemoved(f"the base {self.base.id} has been removed from {storage.name}")
+                self._checked_s = self._now_s()
+            path, data, current_s = self._outbox[0]
+            write_once(storage, path, data, private=self._tail.private)
+            self._stored_s = current_s
+            self._outbox.popleft()
+            self._sent_bytes += len(data)

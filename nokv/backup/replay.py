@@ -4,9 +4,9 @@ This is point-in-time recovery, as PostgreSQL does it with a base backup and its
 *base*, which is an ordinary backup, and then a *chain* of objects with the later changes (chain.py). A chain restores
 one or more *spans* of time. Chains may overlap, and there may be gaps between them.
 
-`locate` chooses a `Point`, mostly from the names of the objects. It refuses a time in a gap, because an older state
-would lack writes without the user noticing. `replay` then checks that each object continues the previous one, and
-writes its changes.
+`locate` chooses a history (history.py) and a `Point` in it, mostly from the names of the objects. It refuses a time in
+a gap, because an older state would lack writes without the user noticing. `replay` then checks that each object
+continues the previous one, and writes its changes.
 """
 
 from __future__ import annotations
@@ -19,17 +19,29 @@ from typing import NamedTuple
 import nokv
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, decode_batch
 from nokv.backup.background import in_parallel
-from nokv.backup.catalog import FOLLOWED, Catalog, choose
-from nokv.backup.chain import Chain, Changes, Ending, Link, Span, decode_changes, read_chain
+from nokv.backup.catalog import FOLLOWED, Catalog, choose, choose_by_id, choose_source, describe, read_histories
+from nokv.backup.chain import (
+    BATCH_HEADER,
+    Chain,
+    Changes,
+    Ending,
+    Link,
+    Span,
+    decode_changes,
+    download_changes,
+    newest_chain,
+    read_chain,
+)
+from nokv.backup.history import Histories, History
 from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, Storage
 from nokv.backup.times import format_time
 from nokv.backup.upload import Progress
-from nokv.cluster.timestamps import physical_ms
+from nokv.cluster.timestamps import compose, physical_ms
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
-from nokv.errors import Corruption, NotFound, UsageError
+from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["Point", "Summary", "check_chain", "joined_spans", "locate", "replay", "summarise"]
+__all__ = ["Point", "Summary", "check_chain", "joined_spans", "line_spans", "locate", "replay", "summarise"]
 
 BATCH_BYTES = 1 << 20  # replayed writes are gathered up to this size
 _PUT, _EXPIRING_PUT = 1, 2  # kinds of operations (docs/internals/formats/write_batch.md)
@@ -45,6 +57,8 @@ class Point:
     timestamp: int = 0
     notes: list[str] = field(default_factory=list)
     """Remarks for the user about this choice."""
+    known: dict[str, int] = field(default_factory=dict)
+    """The newest position of each history of the source, as of this choice."""
 
     @property
     def data_ms(self) -> int:
@@ -96,46 +110,113 @@ def joined_spans(summaries: list[Summary]) -> list[Span]:
 
 
 # -- choosing ---------------------------------------------------------------------------------------------------------
-def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: str | None, at: int | None) -> Point:
+def locate(
+    storage: Storage,
+    catalog: Catalog,
+    backup_id: str | None,
+    source: str | None,
+    at: int | None,
+    history_id: str | None = None,
+) -> Point:
     """Return the state at the timestamp `at`, or the newest one.
 
-    Where no follower has run, that is the state of the newest backup up to `at`. Raises the errors of `choose`, and
-    NotFound for a time in a gap.
+    Where no follower has run, that is the state of the newest backup up to `at`. Raises the errors of `choose`,
+    NotFound for a time in a gap, and PreconditionFailed if several histories or chains have a state for that time.
     """
-    try:
-        chosen = choose(catalog, storage.name, backup_id, source, at)
-    except NotFound:
-        # No backup is old enough. If the source has a follower, the error can name the times that work.
-        sources = catalog.sources()
-        backups = sources.get(catalog.find_source(source), []) if source and sources else catalog.backups
-        if at is None or backup_id is not None or not catalog.followed(backups):
-            raise
-        raise _gap(at, summarise(storage, catalog.followed(backups)), backups) from None
-
-    # `keep_s` is None for a backup that no follower has marked as its base.
-    if catalog.keep_s(chosen.id) is None and backup_id is None:
-        _check_unfollowed(storage, chosen)
-    backups = catalog.sources().get(chosen.name, []) if backup_id is None else [chosen]
-    bases = catalog.followed(backups)
-    if not bases or (backup_id is not None and at is None):  # An id without a time means the base alone.
-        point = Point(chosen)
-    elif at is None:
-        point = _newest(storage, chosen, bases)
+    if backup_id is None:
+        of_history = [backup.name for backup in catalog.backups if backup.history_id == history_id]
+        source = of_history[0] if source is None and len(set(of_history)) == 1 else source
+        histories = read_histories(storage, catalog, choose_source(catalog, storage.name, source))
+        point = _in_histories(storage, catalog, histories, history_id, at, is_named=source is not None)
     else:
-        point = _at(storage, chosen, bases, backups, at)
+        chosen = choose_by_id(catalog, storage.name, backup_id)
+        histories = read_histories(storage, catalog, catalog.sources().get(chosen.name, []))
+        point = Point(chosen)  # An id without a time means the base alone.
+        if at is not None and catalog.followed([chosen]):
+            point = _at(storage, chosen, summarise(storage, [chosen]), [chosen], at)
+    point.known = {history.id: history.tip.position for history in histories.all}
     point.notes += [f"skipped {other}: {why}" for other, why in catalog.not_whole().items() if other != point.backup.id]
     return point
 
 
+def _in_histories(
+    storage: Storage, catalog: Catalog, histories: Histories, history_id: str | None, at: int | None, *, is_named: bool
+) -> Point:
+    """Return the state in the named history, or else in the current one."""
+    history = _choose_history(histories, history_id, at)
+    if history is None:
+        return Point(choose(catalog, storage.name, [], at, is_named=is_named))  # This raises the error that fits.
+    backups = history.backups if at is None else _line_backups(histories, history)
+    try:
+        chosen = choose(catalog, storage.name, backups, at, is_named=is_named)
+    except NotFound:
+        # No backup is old enough. If the source has a follower, the error can name the times that work.
+        if at is None or not catalog.followed(backups):
+            raise
+        raise _gap(at, _line_summaries(storage, catalog, histories, history), backups) from None
+
+    if not catalog.followed([chosen]):
+        _check_unfollowed(storage, chosen)
+    if not catalog.followed(backups):
+        point = Point(chosen)
+    elif at is None:
+        point = _newest(storage, chosen, catalog.followed(backups))
+    else:
+        point = _at(storage, chosen, _line_summaries(storage, catalog, histories, history), backups, at)
+    if history_id is None and at is None:
+        point.notes += [
+            f"warning: {describe(other)} has writes that {describe(history)} has left behind; --history chooses"
+            for other in histories.left_behind(history)
+        ]
+    return point
+
+
+def _choose_history(histories: Histories, history_id: str | None, at: int | None) -> History | None:
+    """Return None if there is no backup."""
+    if history_id is not None:
+        if (history := histories.get(history_id)) is None:
+            known = ", ".join(map(describe, histories.all)) or "none"
+            raise NotFound(f"there is no complete backup of history {history_id}", hint=f"the histories are: {known}")
+        return history
+    current = histories.current()
+    # Before they have parted, the rivals have the same states.
+    if len(current) > 1 and (at is None or len({histories.in_force(one, physical_ms(at)) for one in current}) > 1):
+        raise PreconditionFailed(
+            f"several databases have gone on under this source: {' and '.join(map(describe, current))}",
+            hint="choose one with --history ID. To be rid of another: nokv backup prune REPOSITORY --history ID",
+        )
+    return current[0] if current else None
+
+
+def _line_backups(histories: Histories, history: History) -> list[Backup]:
+    """Return the backups that lead to a history, without those that a stale ancestor has added later."""
+    line = histories.line(history)
+    return [one for member, ends_ms in line for one in member.backups if ends_ms is None or one.data_ms <= ends_ms]
+
+
+def _line_summaries(storage: Storage, catalog: Catalog, histories: Histories, history: History) -> list[Summary]:
+    """Return the summaries of the chains that lead to a history. An ancestor's end where its successor takes over."""
+    ends_ms = {member.id: ms for member, ms in histories.line(history)}
+    summaries = []
+    for summary in summarise(storage, catalog.followed(_line_backups(histories, history))):
+        if (ms := ends_ms[summary.chain.base.history_id]) is not None and summary.chain.until >= (
+            end := compose(ms + 1)
+        ):
+            *spans, last = [span for span in summary.spans if span.since < end]
+            last = last if last.until < end else Span(last.since, end - 1, "another history has taken over")
+            summary = summary._replace(spans=[*spans, last])
+        summaries.append(summary)
+    return summaries
+
+
+def line_spans(storage: Storage, catalog: Catalog, histories: Histories, history: History) -> list[Span]:
+    """Return the times that can be restored in a history and its ancestors."""
+    return joined_spans(_line_summaries(storage, catalog, histories, history))
+
+
 def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
-    """Return the newest state. It may be in the chain of an older base, if `create` or a second follower has run."""
-    chains = [summary.chain for summary in summarise(storage, bases)]
-    best = next((chain for chain in chains if chain.base.id == chosen.id), Chain(chosen, []))
-    for chain in reversed(chains):
-        # A later time alone proves nothing, because the clock may have been set back since.
-        may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
-        if may_be_newer and _last_position(storage, chain) >= _last_position(storage, best):
-            best = chain
+    """Return the newest state of a history."""
+    best = newest_chain(storage, chosen, [summary.chain for summary in summarise(storage, bases)])
 
     # A summary has only the last link, so the best chain is listed again, if a follower has made it.
     if best.base not in bases:
@@ -151,26 +232,17 @@ def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
     return point
 
 
-def _last_position(storage: Storage, chain: Chain) -> int:
-    """Return the sequence or the timestamp up to which the chain has the source's writes."""
-    if not chain.links:
-        return _first_position(chain.base)
-    last = chain.links[-1]
-    return _decode(storage, chain.base, last, _download(storage, chain.base, last)).after
-
-
 def _first_position(base: Backup) -> int:
     """Return the source's position at a base: a cluster's timestamp, or a directory's sequence."""
     return base.timestamp or base.sequence
 
 
-def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Backup], at: int) -> Point:
+def _at(storage: Storage, chosen: Backup, summaries: list[Summary], backups: list[Backup], at: int) -> Point:
     """Return the state at the timestamp `at`.
 
-    `backups` are the source's, `bases` those of them that a follower has made, and `chosen` is the newest one up to
-    `at`.
+    `summaries` are those of the chains that follow `backups`, and `chosen` is the newest backup up to `at`.
     """
-    summaries = summarise(storage, bases)
+    bases = [summary.chain.base for summary in summaries]
     covering = [summary.chain for summary in summaries if any(span.covers(at) for span in summary.spans)]
     if not covering:
         chains = [summary.chain for summary in summaries]
@@ -188,7 +260,12 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Bac
         wanted, found = format_time(physical_ms(at)), format_time(chosen.data_ms)
         return Point(chosen, notes=[f"no follower has stored the state at {wanted}, so this is the backup of {found}"])
 
-    # Of the chains that cover `at`, the newest one is used.
+    # Of the chains that cover `at`, the newest one is used, unless the clock has shown that time twice.
+    *others, last = covering
+    for other in others:
+        if other.ending is Ending.CLOCK or _era(other.base) != _era(last.base):
+            hint = f"add --backup {other.base.id} for the earlier state, or --backup {last.base.id} for the later one"
+            raise PreconditionFailed(f"the clock has shown {format_time(physical_ms(at))} twice", hint=hint)
     chain = read_chain(storage, covering[-1].base)
     if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
         raise _gap(at, summarise(storage, bases), backups)
@@ -196,12 +273,11 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Bac
     # The objects are needed up to the first one that reaches `at`.
     reaching = (number for number, link in enumerate(chain.links, 1) if link.until >= at)
     count = 0 if at <= chain.since else next(reaching)
-    point = Point(chain.base, chain.links[:count], at)
-    for other in covering[:-1]:
-        if other.ending is Ending.CLOCK:
-            note = f"the clock has shown this time twice; add --backup {other.base.id} for the earlier one"
-            point.notes.append(note)
-    return point
+    return Point(chain.base, chain.links[:count], at)
+
+
+def _era(base: Backup) -> int:
+    return base.history.era if base.history else 0
 
 
 def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
@@ -226,25 +302,14 @@ def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
-def _download(storage: Storage, base: Backup, link: Link) -> bytes:
-    try:
-        return b"".join(storage.read(link.path(base.id)))
-    except FileNotFoundError:
-        raise Corruption("an object of changes is missing", path=f"{storage.name}/{link.path(base.id)}") from None
-
-
-def _decode(storage: Storage, base: Backup, link: Link, data: bytes) -> Changes:
-    return decode_changes(data, link.path(base.id), f"{storage.name}/{link.path(base.id)}")
-
-
 def _read(storage: Storage, base: Backup, links: list[Link]) -> Iterator[Changes]:
     """Yield the content of the first objects of a chain. Raises Corruption unless each continues the previous one."""
     position = _first_position(base)
     intact = Chain(base, [])
-    downloads = in_parallel(partial(_download, storage, base), links, lambda link: link.size)
+    downloads = in_parallel(partial(download_changes, storage, base), links, lambda link: link.size)
     for number, link in enumerate(links, 1):
         try:
-            changes = _decode(storage, base, link, next(downloads))
+            changes = decode_changes(next(downloads), link.path(base.id), f"{storage.name}/{link.path(base.id)}")
             if link.number != number or changes.before != position:
                 raise Corruption(
                     "the changes before this object are missing", path=f"{storage.name}/{link.path(base.id)}"
@@ -287,16 +352,24 @@ def _last_intact(chain: Chain) -> str:
     return f"--backup {chain.base.id} --at {format_time(chain.spans()[-1].until_ms)} restores the last intact state"
 
 
-def replay(storage: Storage, point: Point, db: nokv.DB, progress: Progress) -> None:
-    """Apply the changes up to `point` to a database that holds its base. They are in tables afterwards."""
+def replay(storage: Storage, point: Point, db: nokv.DB, progress: Progress) -> int:
+    """Apply the changes up to `point` to a database that holds its base. They are in tables afterwards.
+
+    Return the source's position after the last write."""
+    position = point.backup.position
     done, total = 0, sum(link.size for link in point.links)
     writer = _Writer(db, point.backup.families)
     for link, changes in zip(point.links, _read(storage, point.backup, point.links), strict=True):
         try:
-            # The first entry repeats the families. It has no time, and the previous objects may reach beyond `point`.
+            # The first entry repeats the families. It is no write, and the previous objects may reach beyond `point`.
             for timestamp, content in changes.entries[1:]:
                 if timestamp <= point.timestamp:
                     writer.apply(content)
+                    if point.backup.source == "cluster":
+                        position = timestamp
+                    elif isinstance(content, bytes):
+                        first_sequence, count = BATCH_HEADER.unpack_from(content)
+                        position = first_sequence + count - 1
         except UsageError as error:
             path = f"{storage.name}/{link.path(point.backup.id)}"
             raise Corruption(f"an object of changes is malformed: {error}", path=path) from None
@@ -305,6 +378,7 @@ def replay(storage: Storage, point: Point, db: nokv.DB, progress: Progress) -> N
     if point.links:
         writer.write()
         db.flush()
+    return position
 
 
 class _Writer:

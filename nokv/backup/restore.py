@@ -20,7 +20,8 @@ from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile
 from nokv.backup.building import building
 from nokv.backup.bulk import level_for, new_history_sequence
-from nokv.backup.catalog import choose, read_catalog
+from nokv.backup.catalog import choose_by_id, read_catalog
+from nokv.backup.history import RESTORE
 from nokv.backup.listing import RUNS_FORMAT, Backup, BackupFile
 from nokv.backup.replay import Point, check_chain, locate, replay
 from nokv.backup.repository import Repository, open_storage
@@ -30,10 +31,11 @@ from nokv.backup.upload import Progress, Say
 from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.history import Branch, Identity, write_identity
 from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta
-from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
+from nokv.engine.manifest.log import CURRENT, manifest_number, new_database_id, read_manifest
 from nokv.engine.server_api import compact_reporting, has_key_versions, verify_reporting
 from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.sst.writing import WrittenTable
@@ -69,7 +71,7 @@ def verify(place: Repository, backup_id: str | None = None, *, progress: Progres
         backups = catalog.backups
         verified = Verified(damaged=catalog.damaged, cut_off=catalog.unfinished, archived=catalog.archived)
     else:
-        backups = [choose(catalog, storage.name, backup_id, source=None, at=None)]
+        backups = [choose_by_id(catalog, storage.name, backup_id)]
         verified = Verified()
     if not backups and not verified.damaged and not verified.archived:
         raise NotFound(f"{storage.name} holds no complete backup", hint="check the path; is it mounted?")
@@ -167,6 +169,7 @@ def restore(
     say: Say = lambda _line: None,
     say_file: Say = lambda _line: None,
     source: str | None = None,
+    history: str | None = None,
     at: int | None = None,
     progress: Progress | None = None,
     bump_revision: int = 0,
@@ -175,14 +178,15 @@ def restore(
     """Restore into `workdir` the backup with this id, or the one with the newest data up to the timestamp `at`.
 
     If a follower has stored changes, the result is the state at `at`, or else the newest one. With `backup_id`, changes
-    are replayed only if `at` is given too. The base is returned. A time in a gap raises NotFound.
+    are replayed only if `at` is given too. The base is returned. A time in a gap raises NotFound. `history`
+    chooses among databases that have gone on under one source.
 
     The directory must be missing or empty. For a backup of `nokv etcd`, `bump_revision` raises the revision by this
     amount, and marks all earlier ones as compacted. Raises NotFound, Corruption, PreconditionFailed, and UsageError if
     `source` is needed. `progress` follows the download, and `stages` the work after it. `say_file` gets a line for each
     file, and `say` all other lines for the user."""
     storage = open_storage(place)
-    point = locate(storage, read_catalog(storage), backup_id, source, at)
+    point = locate(storage, read_catalog(storage), backup_id, source, at, history)
     restore_point(
         storage,
         point,
@@ -231,8 +235,9 @@ def restore_point(
         os.makedirs(f"{assembled}/{WAL_DIRECTORY}")
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
             new_log(files, f"{assembled}/{WAL_DIRECTORY}")
+        position, database_id = backup.position, new_database_id()
         if backup.format >= RUNS_FORMAT:
-            _merge_runs(storage, point, assembled, download, stages)
+            position = _merge_runs(storage, point, assembled, database_id, download, stages)
         for file in backup.files:
             if file.run is None:
                 download(file, f"{assembled}/{file.name}")
@@ -250,11 +255,20 @@ def restore_point(
         with nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db:
             if damaged := verify_reporting(db, partial(stages, "checking")).damaged:
                 raise damaged[0]
+            start = backup.sequence + bump_revision if backup.source == "etcd" else db.sequence
+
+        # 4. Record that it begins a new history.
+        parent = backup.history.database if backup.history else 0
+        digest = backup.digest if position == backup.position else ""
+        branch = Branch(RESTORE, parent, position, start, backup.history_id, point.known, digest)
+        write_identity(files, target, Identity(database_id, (branch,)))
 
 
-def _merge_runs(storage: Storage, point: Point, target: str, download: _Download, stages: StageProgress) -> None:
+def _merge_runs(
+    storage: Storage, point: Point, target: str, database_id: int, download: _Download, stages: StageProgress
+) -> int:
     """Make a database with the base in a deep level and the later runs in level 0, and let the engine compact it. That
-    gives it the table format and the value files of any other database."""
+    gives it the table format and the value files of any other database. Return the result of `replay`."""
     backup = point.backup
     files, level = OsFiles(), level_for(backup.table_bytes)
     metas: list[FileMeta] = []
@@ -268,14 +282,15 @@ def _merge_runs(storage: Storage, point: Point, target: str, download: _Download
 
     # The manifest takes the file number after those of the tables.
     sequence = new_history_sequence(max(backup.runs, backup.sequence if backup.source == "directory" else 0))
-    write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER)
+    write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER, (), database_id)
 
     with nokv.open(target, create=False) as db:
-        replay(storage, point, db, partial(stages, "replaying"))
+        position = replay(storage, point, db, partial(stages, "replaying"))
         # The versions of keys count from the write of this marker, so they do not include the jump to `sequence`.
         if has_key_versions(db):
             db.family(VERSIONS_FAMILY).put(MARKER, b"")
         compact_reporting(db, partial(stages, "compacting"))
+    return position
 
 
 def _forget_seed(target: str) -> None:
@@ -286,10 +301,10 @@ def _forget_seed(target: str) -> None:
     from nokv.cluster.mvcc import (
         MVCC_FAMILIES,  # imported late, because other restores do not need the server's packages
     )
-    from nokv.cluster.raftstore.offline.bootstrap import SEED_FAMILIES_KEY
+    from nokv.cluster.raftstore.offline.bootstrap import SEED_KEYS
     from nokv.cluster.raftstore.offline.rollback import forget_store
 
     with nokv.open(target, create=False) as db:
-        pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=2))
-        if all(key == SEED_FAMILIES_KEY for key, _ in pairs):  # otherwise it was a store that had lost its MODE.json
+        pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=3))
+        if all(key in SEED_KEYS for key, _ in pairs):  # otherwise it was a store that had lost its MODE.json
             forget_store(db)

@@ -23,6 +23,7 @@ from nokv.backup.transfer.digest import ContentDigest
 from nokv.backup.transfer.directory import DirectoryRows
 from nokv.cluster.keyspace import (
     CATALOG_KEY,
+    HISTORY_KEY,
     Catalog,
     KeyRange,
     complement,
@@ -38,6 +39,7 @@ from nokv.cluster.raftstore.data.expiries import expiries
 from nokv.cluster.raftstore.data.views import promoted_families, region_view
 from nokv.cluster.raftstore.offline.recover import replay_logs
 from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.history import Identity, decode_identity
 from nokv.engine.directory.mode import CLUSTER, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed
@@ -76,6 +78,8 @@ class StoreReader:
         try:
             self._open(workdir, partial=partial)
             self._catalog = self._read_catalog()
+            records = [value for page in self._raw_pages(HISTORY_KEY, HISTORY_KEY + b"\0") for _, value, _ in page]
+            self.identity = decode_identity(records[0], workdir)._replace(location="") if records else Identity()
             self._left_behind = self._find_left_behind()
         except BaseException:
             self.close()

@@ -31,6 +31,7 @@ __all__ = [
     "list_backups",
     "read_checked",
     "write_new",
+    "write_once",
 ]
 
 PIECE_BYTES = 8 << 20
@@ -128,6 +129,17 @@ def holds(storage: Storage, file: BackupFile) -> bool:
     except (FileNotFoundError, Corruption):
         return False
     return True
+
+
+def write_once(storage: Storage, path: str, data: Buffer, *, private: bool) -> None:
+    """Store a file, even if an attempt whose answer was lost has stored it in a bucket that refuses overwrites."""
+    try:
+        storage.write(path, data, private=private)
+    except NotAllowed:
+        with contextlib.suppress(FileNotFoundError, NotAllowed, Corruption):  # The refusal is the error to report.
+            if b"".join(storage.read(path)) == data:
+                return
+        raise
 
 
 def identity_of(location: str) -> str:

@@ -11,25 +11,28 @@ from __future__ import annotations
 
 import os
 import shlex
-import struct
-import time
 from contextlib import ExitStack
 from typing import NamedTuple, Protocol
 
 import nokv
-from nokv.backup.chain import Ending, Entry, end_of_ms
-from nokv.backup.create import has_holes, name_of, upload_snapshot
+from nokv.backup.catalog import Catalog
+from nokv.backup.chain import BATCH_HEADER, Ending, Entry, end_of_ms
+from nokv.backup.create import has_holes, upload_snapshot
+from nokv.backup.history import CLOCK_STEP_MS
+from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Upload
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
+from nokv.engine.directory.history import location_of, read_identity
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.directory.privacy import is_private
 from nokv.engine.manifest.log import CURRENT
 from nokv.engine.reader import LiveManifest
 from nokv.engine.sst.options import LsmOptions
+from nokv.engine.sst.table import table_name
 from nokv.engine.wal.tail import LogTail, Stop
-from nokv.env.clock import SystemClock
-from nokv.env.files import OsFiles
+from nokv.env.files import OsFiles, disk_space
+from nokv.env.ports import Clock
 from nokv.errors import Busy, ModeError, NoKVError, NotSupported
 
 __all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
@@ -37,8 +40,7 @@ __all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
 READ_BYTES = 4 << 20  # the changes that one read returns, unless a single batch is larger
 POLL_S = 0.025  # a program may create a segment and remove it again within little more than this
 BLUR_MS_MAX = 1000  # writes whose time is known less precisely than this leave a gap
-CLOCK_BACK_MS_MAX = 1000  # after a smaller step back, the time stands still until the clock has caught up
-_BATCH_HEADER = struct.Struct("<QI")  # the first sequence of a write batch, and the number of its operations
+FREE_SHARE_MAX = 0.5  # removed files that are held beyond this share of the free space are given up, with a gap
 
 
 class Broken(NoKVError):
@@ -78,11 +80,15 @@ class Reading(NamedTuple):
 class Tail(Protocol):
     """One connection to a source. Creating it raises the errors that would prevent a base, and stores nothing.
 
-    One thread calls `begin` and then `store_base`. After `begin`, another one may call `read`."""
+    `begin` comes first. After it, one thread may call `store_base` while another one calls the other methods."""
 
-    name: str  # the default name of the source
     private: bool  # only the owner may read the backups
     poll_s: float  # the interval between reads
+    knows_times: bool  # a change has its own time, so that even one that is read late can be restored
+
+    def default_name(self, storage: Storage, earlier: Catalog | None) -> str:
+        """Return the name of the source, if the user has given none. `earlier` is as for `read_catalog`."""
+        ...
 
     def begin(self) -> Start:
         """Take the snapshot, after which the changes begin."""
@@ -96,20 +102,39 @@ class Tail(Protocol):
         """Raises Broken. After Unavailable or a RetryError, the next call continues without a loss."""
         ...
 
+    def held_bytes(self) -> int:
+        """Return the size of the source's removed files that this keeps for later reads.
+
+        Raises Broken if the program may need their space."""
+        ...
+
+    def stop_reading(self) -> None:
+        """Release what only `read` needs."""
+        ...
+
     def close(self) -> None: ...
+
+
+class _Clocks(NamedTuple):
+    """The wall clock between two looks at the monotonic one. A pause between the looks is then not taken for a step."""
+
+    before_ms: int
+    wall_ms: int
+    after_ms: int
 
 
 class DirectoryTail:
     """Reads a directory's log. A write gets the time at which it was read, so it never counts as older than it is."""
 
-    def __init__(self, path: str) -> None:
-        self.name = name_of(path)
+    def __init__(self, path: str, clock: Clock) -> None:
+        self.knows_times = False
+        self._clock = clock
         self.private = is_private(path)
         self.poll_s = POLL_S
         self._path = path
         self._files = OsFiles()
         self._open_snapshot().close()  # raises now if the directory cannot be followed
-        self._manifest = LiveManifest(path, self._files, SystemClock(), LsmOptions())
+        self._manifest = LiveManifest(path, self._files, clock, LsmOptions())
         with ExitStack() as stack:
             # While the folder is open, no other one can get its inode.
             self._folder = os.open(f"{path}/{WAL_DIRECTORY}", os.O_RDONLY | os.O_CLOEXEC)
@@ -118,6 +143,9 @@ class DirectoryTail:
             self._log = LogTail(self._files, f"{path}/{WAL_DIRECTORY}")
             stack.callback(self._log.close)
             self._resources = stack.pop_all()
+
+    def default_name(self, storage: Storage, earlier: Catalog | None) -> str:
+        return location_of(self._path)
 
     def _open_snapshot(self) -> nokv.DB:
         """Open the directory for reading. Raise unless it is a standalone database whose log has no hole."""
@@ -131,7 +159,7 @@ class DirectoryTail:
             message = f"{self._path} belongs to nokv etcd, whose writes do not pass through the engine's log"
             raise NotSupported(message, hint=f"run this regularly instead: nokv backup create REPOSITORY --db {quoted}")
         if record.mode != STANDALONE:
-            hint = "follow its cluster: nokv backup follow REPOSITORY --db HOST:PORT"
+            hint = "go on with its cluster, and the same --source: nokv backup follow REPOSITORY --db HOST:PORT"
             raise ModeError(f"{self._path} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
         snapshot = nokv.open(self._path, read_only=True, block_cache_bytes=0)
         if has_holes(snapshot):
@@ -143,7 +171,9 @@ class DirectoryTail:
 
     def begin(self) -> Start:
         self._snapshot = snapshot = self._resources.enter_context(self._open_snapshot())
-        self._created_ms = _now_ms()
+        self._identity = read_identity(self._files, self._path, snapshot.sequence)
+        self._clocks = self._read_clocks()
+        self._created_ms = self._clocks.wall_ms
         self._log.start(snapshot.stats()["reader"]["segment"], snapshot.sequence)
         self._versions = snapshot._versions
         self._families = dict(self._versions.families)
@@ -153,11 +183,11 @@ class DirectoryTail:
 
     def store_base(self, upload: Upload) -> Created:
         with self._snapshot:
-            return upload_snapshot(upload, self._snapshot, self._created_ms)
+            return upload_snapshot(upload, self._snapshot, self._identity, self._created_ms)
 
     def read(self) -> Reading:
         # 1. Read the log, and then the manifest.
-        began_s = time.monotonic()
+        began_ms = self._clock.monotonic_ns() // 1_000_000
         first_sequence = self._log.sequence + 1
         earlier = self._versions
         try:
@@ -171,6 +201,10 @@ class DirectoryTail:
         is_current = stop is Stop.END and self._versions is earlier
         if stop is Stop.REWRITTEN or self._versions.last_sequence < earlier.last_sequence:
             raise Broken(Ending.REPLACED)
+        # A repair may have lost older writes, and continue with the same sequences.
+        database = read_identity(self._files, self._path, 0).database if self._versions is not earlier else 0
+        if database not in (0, self._identity.database):
+            raise Broken(Ending.REPLACED)
         # A manifest that is ahead of the whole log reveals writes that have gone straight to the tables.
         if stop is Stop.HOLE or (is_current and earlier.last_sequence > self._log.sequence):
             raise self._explain_hole()
@@ -182,25 +216,52 @@ class DirectoryTail:
             self._families = dict(self._versions.families)
             entries.append(Entry(now, self._families))
         if operations:
-            header = _BATCH_HEADER.pack(first_sequence, self._log.sequence - first_sequence + 1)
+            header = BATCH_HEADER.pack(first_sequence, self._log.sequence - first_sequence + 1)
             entries.append(Entry(now, header + operations))
         is_blurred = bool(entries) and physical_ms(now - self._until) > BLUR_MS_MAX
         self._written = now if entries else self._written
 
         # 4. Claim the state up to now only if no earlier write can be missing.
         # If this process was held up, writes may have come between the read and the look at the clock.
-        if not is_current or (time.monotonic() - began_s) * 1000 > BLUR_MS_MAX / 2:
+        if not is_current or self._clocks.after_ms - began_ms > BLUR_MS_MAX / 2:
             return Reading(entries, self._log.sequence, until=None, is_current=False, is_blurred=is_blurred)
         self._until = now
         return Reading(entries, self._log.sequence, until=now, is_current=True, is_blurred=is_blurred)
 
     def _tick(self) -> int:
-        """Return the present time, which is later than every earlier result."""
-        now = end_of_ms(_now_ms())
-        if physical_ms(self._latest - now) > CLOCK_BACK_MS_MAX:
+        """Return the present time, which is later than every earlier result. Raises Broken if the clock was stepped.
+
+        After a small step back, the time stands still until the clock has caught up."""
+        earlier, self._clocks = self._clocks, self._read_clocks()
+        passed_ms, now = self._clocks.wall_ms - earlier.wall_ms, end_of_ms(self._clocks.wall_ms)
+        if passed_ms > self._clocks.after_ms - earlier.before_ms + CLOCK_STEP_MS:
+            raise Broken(Ending.JUMPED)
+        lost_ms = max(self._clocks.before_ms - earlier.after_ms - passed_ms, physical_ms(self._latest - now))
+        if lost_ms > CLOCK_STEP_MS:
             raise Broken(Ending.CLOCK)
         self._latest = max(now, self._latest + 1)
         return self._latest
+
+    def _read_clocks(self) -> _Clocks:
+        clock = self._clock
+        return _Clocks(clock.monotonic_ns() // 1_000_000, clock.time_ms(), clock.monotonic_ns() // 1_000_000)
+
+    def held_bytes(self) -> int:
+        log_bytes = self._log.removed_bytes()
+        tables = (meta for level in self._versions.current.files() for meta in level)
+        removed = (meta for meta in tables if not self._files.exists(f"{self._path}/{table_name(meta.number)}"))
+        size = log_bytes + sum(meta.size for meta in removed)
+        free, capacity = disk_space(self._files, self._path)
+        if capacity and size > free * FREE_SHARE_MAX:
+            raise Broken(
+                Ending.BEHIND, f"it has given up {size >> 20} MiB of removed files, as the disk is getting full"
+            )
+        return log_bytes
+
+    def stop_reading(self) -> None:
+        self._log.close()
+        self._manifest.close()
+        del self._versions  # It keeps the tables mapped.
 
     def _check_directory(self) -> None:
         """Raise Broken if the directory has been replaced or promoted."""
@@ -225,7 +286,3 @@ class DirectoryTail:
 
     def close(self) -> None:
         self._resources.close()
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

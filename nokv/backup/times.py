@@ -7,7 +7,6 @@ import re
 import time
 from datetime import datetime
 from decimal import Decimal
-from email.utils import parsedate_to_datetime
 
 from nokv.api.durations import MILLISECOND_NS, duration_ns, parse_duration_ms
 from nokv.cluster.timestamps import compose
@@ -17,6 +16,7 @@ __all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 
 _NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")  # a leading @ is allowed, as by `date -d`
 _COMPACT_DATE = re.compile(r"20[0-9]{6}([0-9]{6})?")  # YYYYMMDD or YYYYMMDDhhmmss
+_UTC = re.compile(r" ?(UTC|GMT)$")  # the only names of zones that are unambiguous
 _MS_MAX = 1 << 45  # after the year 3000
 _PERIOD_S_MAX = 10**12
 
@@ -38,13 +38,13 @@ def parse_timestamp(text: str) -> int:
                 return int(number)
             ms = _unix_ms(number)
         elif text[:4].isdigit():  # ISO 8601, which begins with the year
-            ms = _ms(datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text)))
-        else:  # the date of an HTTP header or an e-mail
-            ms = _ms(parsedate_to_datetime(text))
+            ms = _ms(datetime.fromisoformat(_UTC.sub("Z", text)))
+        else:  # Unlike the parser of `email`, this refuses every word that it does not understand.
+            ms = _ms(datetime.strptime(_UTC.sub(" Z", text), "%a, %d %b %Y %H:%M:%S %z"))
     except (ValueError, OverflowError, OSError):
         ms = 0  # refused below
     if not 0 < ms < _MS_MAX:
-        hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, or '5m ago'"
+        hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, 2026-03-01T14:30+01:00, or '5m ago'"
         raise UsageError(f"{text!r} is not a time", hint=hint)
     return compose(ms + 1) - 1  # the last timestamp of that millisecond
 

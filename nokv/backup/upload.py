@@ -13,7 +13,6 @@ import json
 import os
 import secrets
 import socket
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
@@ -21,12 +20,24 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
 
-from nokv.backup.background import has_ended, in_background, result_of
-from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, next_id_ms, read_catalog, source_tag
+from nokv.backup.background import Ports, has_ended, result_of
+from nokv.backup.catalog import (
+    ABANDONED,
+    COMMITTED,
+    PRUNED,
+    STARTED,
+    Catalog,
+    describe,
+    next_id_ms,
+    read_catalog,
+    read_histories,
+    source_tag,
+)
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
-from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
+from nokv.backup.history import Histories, Sighting
+from nokv.backup.listing import BACKUP_FILE, RUNS_FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
 from nokv.backup.runs import RunKeys
-from nokv.backup.storage import Archived, Storage, holds, read_checked
+from nokv.backup.storage import Archived, Storage, holds, read_checked, write_once
 from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
@@ -65,7 +76,8 @@ class Upload:
     commit marks the backup for the next prune.
 
     `name` is that of the source. Only the owner may read a `private` backup, and a `full` one shares no file.
-    `say_file` gets a line for each file that is stored, and `say` all other lines for the user.
+    `say_file` gets a line for each file that is stored, and `say` all other lines for the user. The lists in `earlier`
+    are not read again.
     """
 
     def __init__(
@@ -78,10 +90,13 @@ class Upload:
         say: Say,
         progress: Progress | None,
         say_file: Say = lambda _line: None,
+        earlier: Catalog | None = None,
+        ports: Ports | None = None,
     ) -> None:
         if not name or not name.isprintable():
             raise UsageError(f"{name!r} cannot be the name of a source", hint="give one with --source NAME")
-        self._id_ms = next_id_ms(storage, name, time.time_ns() // 1_000_000)
+        self._ports = ports or Ports()
+        self._id_ms = next_id_ms(storage, name, self._ports.clock.time_ms())
         self.id = f"{id_time(self._id_ms)}-{source_tag(name)}{secrets.token_hex(2)}"
         self._storage = storage
         self._name = name
@@ -93,27 +108,38 @@ class Upload:
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
         self._inherited: list[BackupFile] = []  # the files of the parent's runs, including those of its ancestors
         self._parent_link: BackupFile | None = None  # the entry that names the parent's list, if there is a parent
+        self._same_as_parent = ""  # the id of the previous backup, if it has exactly the rows of the parent
         self._files: list[BackupFile] = []  # the files of this backup, stored or shared
         self._written: list[str] = []  # the names that were written to this backup's folder
         self._last_listing: set[str] = set()  # the names that `_check_folder` last found in that folder
         self._known: dict[str, BackupFile] = {}  # the files that may be shared, by their SHA-256
-        self._catalog = Catalog()
+        self.catalog = earlier or Catalog()
+        """The repository as it was before this backup."""
+        self.has_lost_writes = False
+        """A follower sets this if it has seen the source lose writes, which then begins a new history."""
+        self._histories = Histories([])
         self._about: dict[str, Any] = {}  # set by `add_rows`: the fields of `Backup` that describe the rows
         # Set once, just before COMMITTED is written. Other backups may build on this one as soon as that marker
         # exists, even if the write reported a failure.
         self._committing = False
 
     def __enter__(self) -> Self:
+        try:
+            self.begin()
+        except BaseException as error:
+            if self._written:
+                self.__exit__(type(error), error, None)
+            raise
+        return self
+
+    def begin(self) -> None:
+        """Do what entering does, for a caller that removes a failed backup itself."""
         owner = {"space": process_space(), "pid": os.getpid(), "repository": self._storage.identity}
         self._write(STARTED, json.dumps(owner).encode())
-        try:
-            self._catalog = read_catalog(self._storage)
-        except BaseException as error:
-            self.__exit__(type(error), error, None)
-            raise
-        for backup in sorted(filter(self._may_share, self._catalog.backups), key=lambda backup: backup.id):
+        self.catalog = read_catalog(self._storage, self.catalog)
+        self._histories = read_histories(self._storage, self.catalog, self.catalog.sources().get(self._name, []))
+        for backup in sorted(filter(self._may_share, self.catalog.backups), key=lambda backup: backup.id):
             self._known |= {file.sha256: file for file in backup.files}
-        return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """After a failure, mark the backup as abandoned, unless other backups may already use its files."""
@@ -123,10 +149,19 @@ class Upload:
         only_marker_is_left = self._last_listing == {COMMITTED}
         if self._committing and not only_marker_is_left:
             return
-        wait([future for future, _ in self._pending], CLEANUP_S)
-        marking = in_background(partial(self._write, ABANDONED, b""))
+        self.wait_for_files(CLEANUP_S)
+        marking = self._ports.start_transfer(partial(self._write, ABANDONED, b""))
         if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
             error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
+
+    def wait_for_files(self, timeout_s: float | None = None) -> None:
+        """After a failure, wait until no file is under way any more."""
+        wait([future for future, _ in self._pending], timeout_s)
+
+    @property
+    def may_be_committed(self) -> bool:
+        """If this is False after a failure, no other backup uses its files."""
+        return self._committing
 
     def mark(self, marker: str) -> None:
         """Add an empty file to the backup's folder, which its list does not name."""
@@ -159,37 +194,60 @@ class Upload:
             len(self._pending) >= PENDING_FILES_MAX or size + sum(size for _, size in self._pending) > PENDING_BYTES_MAX
         ):
             self._finish_oldest()
-        self._pending.append((in_background(partial(self._store, name, [data], size)), size))
+        self._pending.append((self._ports.start_transfer(partial(self._store, name, [data], size)), size))
 
-    def commit(self, kind: str, created_ms: int, *, sequence: int = 0, cluster_now: int = 0, **about: Any) -> Created:
-        """Make the backup visible.
+    def commit(
+        self, seen: Sighting, created_ms: int, *, cluster_now: int = 0, keys: int = 0, is_exact: bool = False
+    ) -> Created:
+        """Make the backup of the snapshot `seen` visible, and warn the user if it is not the source's newest.
 
-        `kind` is "directory", "cluster" or "etcd", and `sequence` numbers the source's last write. For a cluster,
-        `cluster_now` is a timestamp that it issued after `__enter__`. `about` holds further fields of `Backup`: the
-        number of `keys`, and for a cluster the `timestamp` and the `digest` of its data.
+        For a cluster, `cluster_now` is a timestamp that it issued after `__enter__`. `is_exact` says that only a write
+        can have changed the rows, because none expires.
         """
         self._finish_all()
 
-        # 1. Store the list. It names the parent's list instead of the inherited files.
-        epoch = self._epoch(kind, cluster_now)
+        # 1. Find its history.
+        has_changes = self._parent_link is not None and any(file.run is not None for file in self._files)
+        seen = seen._replace(has_lost_writes=self.has_lost_writes)
+        if is_exact and has_changes:
+            seen = seen._replace(differs_from=self._same_as_parent)
+        history = self._histories.place(seen)
+
+        # 2. Store the list. It names the parent's list instead of the inherited files.
         links = () if self._parent_link is None else (self._parent_link,)
-        fields = about | self._about
-        fields |= {"name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
-        listed = Backup(self.id, created_ms, kind, (*links, *self._files), **fields)
+        fields = self._about | {"timestamp" if seen.kind == "cluster" else "sequence": seen.identity.position}
+        fields |= {"name": self._name, "private": self._private, "digest": seen.digest, "keys": keys}
+        epoch = self._epoch(seen.kind, history.id, cluster_now)
+        listed = Backup(self.id, created_ms, seen.kind, (*links, *self._files), epoch=epoch, history=history, **fields)
         data = encode_backup(listed)
         self._store(BACKUP_FILE, [data], len(data))
 
-        # 2. Commit. A prune may take the backup for dead at any time, so that is checked before and after.
+        # 3. Commit. A prune may take the backup for dead at any time, so that is checked before and after.
         self._check_folder()
         self._committing = True
         self._write(COMMITTED, b"")
         self._check_folder()
         backup = replace(listed, files=(*self._inherited, *links, *self._files))
+        self._warn(backup)
         return Created(backup, sum(file.path.startswith(self.id) for file in backup.files), backup.new_bytes)
 
-    def _epoch(self, kind: str, cluster_now: int) -> int:
+    def _warn(self, backup: Backup) -> None:
+        """Tell the user if a restore without options would not give this backup's history."""
+        histories = self._histories.with_backup(backup)
+        own, current = histories.get(backup.history_id), histories.current()
+        assert own is not None
+        others = " and ".join(describe(other) for other in current if other is not own)
+        if any(histories.outdates(other, own) for other in current):
+            self._say(f"warning: this database is stale, so a restore of {self._name} gives {others} instead")
+        elif len(current) > 1:
+            self._say(
+                f"warning: this is {describe(own)}, but {others} has gone on too. A restore of {self._name} needs "
+                "--history ID, until you remove one of them: nokv backup prune REPOSITORY --history ID"
+            )
+
+    def _epoch(self, kind: str, history_id: str, cluster_now: int) -> int:
         """Return the backup's *epoch*. The backups of a source are sorted by epoch first, and then by timestamp."""
-        earlier = self._catalog.sources(self._catalog.committed()).get(self._name)
+        earlier = self.catalog.sources(self.catalog.committed()).get(self._name)
 
         # A directory or etcd is backed up as it is now, so each backup gets a higher epoch than the one before. The
         # time in the id is the minimum, because it also exceeds the times of backups whose lists cannot be read now.
@@ -202,19 +260,21 @@ class Upload:
 
         # A cluster's timestamps never fall. If the previous backup is ahead of this cluster, or is of another kind, a
         # new cluster has taken over the source's name. Its timestamps are not comparable, so a new epoch begins.
-        previous = earlier[-1]
-        is_replaced = previous.source != kind or previous.timestamp > cluster_now
-        return previous.epoch + 1 if is_replaced else previous.epoch
+        own = [backup for backup in earlier if backup.history_id == history_id]
+        previous = (own or earlier)[-1]
+        is_replaced = not own or previous.source != kind or previous.timestamp > cluster_now
+        return earlier[-1].epoch + 1 if is_replaced else previous.epoch
 
     # -- building on an earlier backup --------------------------------------------------------------------------------
     def _may_share(self, backup: Backup) -> bool:
         """Return True if this backup may use the files of an earlier one."""
-        return not self._full and backup.format == FORMAT and backup.private == self._private
+        return not self._full and backup.format >= RUNS_FORMAT and backup.private == self._private
 
     def _choose_chain(self, source: Source) -> tuple[list[Backup], list[RunKeys]]:
         """Return the backups whose runs this one builds on, and these runs. All their files can be read now."""
-        earlier = self._catalog.sources().get(self._name)
-        chain = self._catalog.chain(earlier[-1]) if earlier and self._may_share(earlier[-1]) else []
+        earlier = self.catalog.sources().get(self._name)
+        chain = self.catalog.chain(earlier[-1]) if earlier and self._may_share(earlier[-1]) else []
+        all_runs = len(chain)
         if chain:
             chain = chain[: runs_to_keep(chain)]
         if not chain:
@@ -226,14 +286,20 @@ class Upload:
             if is_mostly_stale(chain[-1], runs, source):
                 return [], []
         usable = self._usable_runs(chain[-1])
+        self._same_as_parent = earlier[-1].id if earlier and usable == all_runs else ""
         return chain[:usable], runs[:usable]
 
     def _usable_runs(self, parent: Backup) -> int:
         """Return the number of the parent's runs, counted from the oldest, whose files are all intact."""
         files = [file for file in parent.files if file.run is not None]
+        # The catalog may have read the lists long ago. A bucket, which reports checksums, keeps them from decaying.
+        if any(file.etag for file in files):
+            files = [file for file in files if file not in parent.links]
+        else:
+            files.append(replace(self.catalog.lists[parent.id], name=run_file(parent.runs - 1, "json")))
         for start in range(0, len(files), PROBES_MAX):
             batch = files[start : start + PROBES_MAX]
-            for file, probe in [(file, in_background(partial(self._is_usable, file))) for file in batch]:
+            for file, probe in [(file, self._ports.start_transfer(partial(self._is_usable, file))) for file in batch]:
                 if not result_of(probe):
                     self._say(f"{file.path} is damaged or cannot be read, so its rows are stored again")
                     return file.run or 0
@@ -241,7 +307,7 @@ class Upload:
 
     def _is_usable(self, file: BackupFile) -> bool:
         try:
-            return file.path.endswith(BACKUP_FILE) or holds(self._storage, file)  # the catalog has checked the lists
+            return holds(self._storage, file)
         except (OSError, Archived, NotAllowed):  # for example, it is encrypted with a key that has been disabled
             return False
 
@@ -251,7 +317,7 @@ class Upload:
         """Store the changes since the last backup of `chain`. Return None if its files turn out to be damaged."""
         parent = chain[-1]
         parent_run = len(chain) - 1  # runs are numbered from 0
-        self._parent_link = replace(self._catalog.lists[parent.id], name=run_file(parent_run, "json"))
+        self._parent_link = replace(self.catalog.lists[parent.id], name=run_file(parent_run, "json"))
         self._inherited = [file for file in parent.files if file.run is not None]
         try:
             return store_run(source.pages(), self._storage, parent, runs, self.add, progress)
@@ -298,5 +364,5 @@ class Upload:
         return replace(file, etag=self._storage.etag(file.path) or "")
 
     def _write(self, name: str, data: Buffer) -> None:
-        self._storage.write(f"{self.id}/{name}", data, private=self._private)
+        write_once(self._storage, f"{self.id}/{name}", data, private=self._private)
         self._written.append(name)

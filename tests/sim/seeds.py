@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from tests.sim.backup import BACKUP_MUTANTS, BackupSim
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, LastCopySim
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
@@ -119,7 +120,13 @@ def _run_moves(seed: int, mutant: str) -> ClusterReport:
         return MoveSim(seed).run()
 
 
+def _run_backup(seed: int, mutant: str) -> SimReport:
+    with planted(mutant, BACKUP_MUTANTS):
+        return BackupSim(seed).run()
+
+
 SYSTEMS = {
+    "backup": System(_run_backup, tuple(BACKUP_MUTANTS), draws_knobs=False),
     "raft": System(_run_raft, tuple(MUTANTS), draws_knobs=False),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),

@@ -25,7 +25,8 @@ spec:
         - name: restore
           image: nokv
           imagePullPolicy: IfNotPresent
-          args: [backup, restore, "s3://bucket/shop", --workdir, /var/lib/nokv, --if-missing, --key-file, /keys/key]
+          args: [backup, restore, "s3://bucket/shop", --workdir, /var/lib/nokv, --source, shop, --if-missing,
+                 --key-file, /keys/key]
           envFrom: &credentials [{secretRef: {name: shop-bucket}}]
           securityContext: &confined {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:

@@ -76,7 +76,7 @@ def location_of(path: str) -> str:
 def read_identity(files: Files, path: str, position: int) -> Identity:
     """Return the identity of the directory at `path`, which a program may have open. Raises Corruption."""
     incarnation = 0
-    with contextlib.suppress(FileNotFoundError):
+    with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # Not every port identifies folders.
         _, incarnation, *_ = files.identity(f"{path}/{WAL_DIRECTORY}")  # its inode
     return _read(files, path)._replace(location=location_of(path), incarnation=incarnation, position=position)
 

@@ -97,6 +97,10 @@ class LogTail:
             self._offset = DATA_START
             self._anchor = None
 
+    def removed_bytes(self) -> int:
+        """Return the size of the segments that take disk space only because this tail has not read them yet."""
+        return sum(len(one.data) for one in self._held.values() if not self._files.exists(one.info.path))
+
     def close(self) -> None:
         self._held = {}
 

@@ -32,6 +32,7 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
+    from nokv.backup.history import History
     from nokv.backup.listing import Backup
     from nokv.backup.storage import Storage
 
@@ -73,11 +74,12 @@ must_exist_option = click.option(
 name_option = click.option(
     "--source",
     metavar="NAME",
-    help="The name of this database in the repository.  [default: HOST:PATH, or the cluster's id]",
+    help="The name of this database in the repository.  [default: HOST:PATH; a cluster keeps its directory's name]",
 )
 source_option = click.option(
     "--source", metavar="NAME", help="Select the backups of this database. `nokv backup list` shows the names."
 )
+history_option = partial(click.option, "--history", metavar="ID")
 keep_option = partial(click.option, type=click.IntRange(0), default=0, metavar="N")
 id_option = click.option(
     "--backup", "backup_id", metavar="ID", help="Select this backup. `nokv backup list` shows the ids."
@@ -141,7 +143,8 @@ def create(
 def _row(described: Backup) -> dict[str, Any]:
     """Return the fields that describe a backup in JSON."""
     names = ("id", "created_ms", "source", "timestamp", "digest", "keys", "bytes", "name", "data_ms", "new_bytes")
-    return {**{name: getattr(described, name) for name in names}, "files": len(described.files)}
+    fields = {name: getattr(described, name) for name in names}
+    return {**fields, "files": len(described.files), "history": described.history_id}
 
 
 def _created_text(payload: dict[str, Any]) -> str:
@@ -171,24 +174,46 @@ def mark(coordinators: list[str], output: str) -> None:
 def list_(repository: Storage, output: str) -> None:
     """List the complete backups in REPOSITORY, oldest first, and then any that are damaged or unfinished.
 
-    If a follower has run, also list the spans of time that `restore --at` accepts, and why each one ends.
+    If a follower has run, also list the spans of time that `restore --at` accepts, and why each one ends. If a source
+    has several histories, list these too.
     """
-    from nokv.backup.catalog import read_catalog
-    from nokv.backup.replay import joined_spans, summarise
+    from nokv.backup.catalog import read_catalog, read_histories
+    from nokv.backup.replay import line_spans
 
     catalog = read_catalog(repository)
-    spans = [
-        {"name": name, "from_ms": span.since_ms, "to_ms": span.until_ms, "ends_because": span.why}
-        for name, backups in catalog.sources().items()
-        for span in joined_spans(summarise(repository, catalog.followed(backups)))
-    ]
-    payload = {"backups": list(map(_row, catalog.backups)), "not_whole": catalog.not_whole(), "spans": spans}
+    payload: dict[str, Any] = {"backups": list(map(_row, catalog.backups)), "not_whole": catalog.not_whole()}
+    payload |= {"spans": [], "histories": []}
+    for name, backups in catalog.sources().items():
+        histories = read_histories(repository, catalog, backups)
+        current = histories.current()
+        for history in histories.all:
+            state = "outdated" if history not in current else "current" if len(current) == 1 else "rival"
+            payload["histories"].append({"name": name, "state": state, **_history_row(history)})
+        for history in current:
+            for span in line_spans(repository, catalog, histories, history):
+                times = {"from_ms": span.since_ms, "to_ms": span.until_ms, "ends_because": span.why}
+                payload["spans"].append({"name": name, "history": history.id, **times})
     _warn_of_unencrypted(repository)
     emit("backup-list", payload, output, _list_text)
 
 
+def _history_row(history: History) -> dict[str, Any]:
+    """Return the fields that describe a history in JSON."""
+    fork = history.lineage.forks[-1] if history.lineage.forks else None
+    origin = {"parent": fork and fork.parent, "begun_by": fork and fork.reason, "branched_at": fork and fork.position}
+    return {"id": history.id, "location": history.lineage.location, "last_write_ms": history.tip.written_ms, **origin}
+
+
 def _list_text(payload: dict[str, Any]) -> str:
     from nokv.backup.times import format_time
+
+    # The histories are shown only if a source has several.
+    has_branches = len(payload["histories"]) > len({row["name"] for row in payload["histories"]})
+
+    def with_history(header: list[str], rows: list[list[str]], described: list[dict[str, Any]]) -> str:
+        if not has_branches:
+            return table(header, rows)
+        return table([*header, "history"], [[*row, one["history"]] for row, one in zip(rows, described, strict=True)])
 
     rows = []
     for row in payload["backups"]:
@@ -197,13 +222,24 @@ def _list_text(payload: dict[str, Any]) -> str:
         keys = f"{row['keys']:,}" if row["name"] or row["digest"] else "?"
         name = row["name"] or f"unknown {row['source']}"
         rows.append([row["id"], name, when, keys, size_text(row["bytes"]), size_text(row["new_bytes"])])
-    text = table(["backup", "source", "time", "keys", "size", "new"], rows) if rows else "no whole backup"
+    header = ["backup", "source", "time", "keys", "size", "new"]
+    text = with_history(header, rows, payload["backups"]) if rows else "no whole backup"
     text += "".join(f"\nnot whole: {name}: {why}" for name, why in payload["not_whole"].items())
-    spans = [
-        [span["name"], format_time(span["from_ms"]), format_time(span["to_ms"]), span["ends_because"]]
-        for span in payload["spans"]
-    ]
-    return f"{text}\n\n{table(['source', 'from', 'to', 'ends because'], spans)}" if spans else text
+    if has_branches:
+        rows = []
+        for row in payload["histories"]:
+            origin = f"{row['begun_by']} of {row['parent'] or 'another database'}" if row["begun_by"] else ""
+            rows.append(
+                [row["id"], row["name"], row["state"], format_time(row["last_write_ms"]), row["location"], origin]
+            )
+        text += f"\n\n{table(['history', 'source', 'state', 'last write by', 'database', 'begun by'], rows)}"
+    if payload["spans"]:
+        rows = [
+            [span["name"], format_time(span["from_ms"]), format_time(span["to_ms"]), span["ends_because"]]
+            for span in payload["spans"]
+        ]
+        text += f"\n\n{with_history(['source', 'from', 'to', 'ends because'], rows, payload['spans'])}"
+    return text
 
 
 def _warn_of_unencrypted(repository: Storage) -> None:
@@ -254,6 +290,7 @@ def _verified_text(payload: dict[str, Any]) -> str:
 )
 @id_option
 @source_option
+@history_option(help="Choose among databases that have gone on under one source. `nokv backup list` shows the ids.")
 @at_option
 @click.option(
     "--bump-revision",
@@ -263,7 +300,7 @@ def _verified_text(payload: dict[str, Any]) -> str:
     help="For a backup of nokv etcd: raise the revision by N, and mark all earlier ones as compacted.",
 )
 @click.option(
-    "--if-missing", is_flag=True, help="Do nothing if the destination holds a database, or the repository no backup."
+    "--if-missing", is_flag=True, help="Do nothing if the destination holds a database, or the source has no backup."
 )
 @output_option
 def restore(
@@ -274,6 +311,7 @@ def restore(
     meta_roots: str | None,
     backup_id: str | None,
     source: str | None,
+    history: str | None,
     timestamp: int | None,
     bump_revision: int,
     if_missing: bool,
@@ -299,15 +337,15 @@ def restore(
         )
     if directory and bump_revision:
         raise UsageError("--bump-revision is for a backup of nokv etcd", hint="restore that with --workdir")
-    if backup_id is not None and source:
-        raise UsageError("--backup excludes --source")
+    if backup_id is not None and (source or history):
+        raise UsageError("--backup excludes --source and --history")
 
     # 2. Check the destination. A new cluster begins as a restored directory, which becomes its first store. An
     #    interrupted attempt has left nothing but that directory's partial copy.
     destination = str(workdir or directory)
     data_dir = workdir or os.path.join(destination, "store-1")
     is_resumed = bool(directory) and os.path.isdir(destination) and set(os.listdir(destination)) <= {"store-1.partial"}
-    if if_missing and (why := _reason_to_skip(repository, destination, is_cluster=bool(directory))):
+    if if_missing and (why := _reason_to_skip(repository, destination, source, is_cluster=bool(directory))):
         text = f"nothing was restored: {why}"
         emit("backup-restore", {"restored": False, "workdir": data_dir}, output, lambda _: text)
         return
@@ -318,7 +356,7 @@ def restore(
     catalog = read_catalog(repository)
     if backup_id is not None and timestamp and catalog.keep_s(backup_id) is None:
         raise UsageError("--backup excludes --at, unless a follower has made that backup")
-    point = locate(repository, catalog, backup_id, source, timestamp)
+    point = locate(repository, catalog, backup_id, source, timestamp, history)
     if directory:
         if point.backup.source == "etcd":
             raise UsageError("this is a backup of nokv etcd", hint="restore it with --workdir, and run nokv etcd there")
@@ -347,7 +385,7 @@ def restore(
     emit("backup-restore", payload, output, lambda _: text)
 
 
-def _reason_to_skip(repository: Storage, destination: str, *, is_cluster: bool) -> str | None:
+def _reason_to_skip(repository: Storage, destination: str, source: str | None, *, is_cluster: bool) -> str | None:
     """Return why --if-missing has nothing to do. A repository that is missing, locked or damaged is not empty."""
     from nokv.backup.catalog import read_catalog
 
@@ -359,7 +397,13 @@ def _reason_to_skip(repository: Storage, destination: str, *, is_cluster: bool) 
         catalog = read_catalog(repository)
     except NotFound as error:
         raise NotFound(str(error), hint="check that it is mounted; create it if this is the first start") from None
-    return None if catalog.backups or catalog.damaged or catalog.archived else f"{repository.name} holds no backup"
+    if not (catalog.backups or catalog.damaged or catalog.archived):
+        return f"{repository.name} holds no backup"
+    if source is not None and not catalog.may_have(source):
+        return (
+            f"{repository.name} holds no backup of {source}, only of {', '.join(catalog.sources(catalog.committed()))}"
+        )
+    return None
 
 
 def _holds_database(folder: str) -> bool:
@@ -388,13 +432,14 @@ def _holds_cluster(folder: str) -> bool:
 @keep_option("--keep-monthly", help="Keep the newest backup of each of N months.")
 @click.option("--backup", "remove", multiple=True, metavar="ID", help="Remove this backup (repeatable).")
 @source_option
+@history_option(help="Remove all backups of this history.")
 @click.option("--dry-run", is_flag=True, help="Print what would be removed without removing it.")
 @output_option
 def prune(repository: Storage, dry_run: bool, output: str, **options: Any) -> None:
     """Remove the backups in REPOSITORY that no --keep option selects. The options apply to each source separately.
 
-    The command is safe while a backup is running, and may be interrupted at any time. It leaves what
-    `nokv backup follow --keep` has asked to keep.
+    A history with writes that no other one has keeps its own backups. The command is safe while a backup is
+    running, and may be interrupted at any time. It leaves what `nokv backup follow --keep` has asked to keep.
     """
     from nokv.backup.prune import prune as remove_old
 

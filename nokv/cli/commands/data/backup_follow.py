@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,6 +15,7 @@ import click
 from nokv.cli.commands.data.backup import must_exist_option, name_option, repository_argument
 from nokv.cli.output import note
 from nokv.cli.target import Target, current_tls_dir, database_options
+from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
     from nokv.backup.follow import Follower
@@ -55,11 +57,23 @@ def follow(
     if target.workdir is not None:
         follower = follow_directory(target.workdir, repository, **options)
     else:
-        follower = follow_cluster(target.coordinators, repository, tls_dir=current_tls_dir(), **options)
+        follower = follow_cluster(partial(_coordinators, target), repository, tls_dir=current_tls_dir(), **options)
     if metrics_addr is not None:
         _serve_metrics(follower, metrics_addr)
     with _stopped_by_signals(follower):
         follower.run()
+
+
+def _coordinators(target: Target) -> list[str]:
+    """Return the addresses that the cluster's folder has now, which are others after a site has been replaced."""
+    from nokv.local.cluster import LocalCluster
+
+    if target.directory is None:
+        return target.coordinators
+    try:
+        return LocalCluster.load(target.directory).coordinator_addresses
+    except (NoKVError, OSError) as error:  # It may be in the middle of being copied.
+        raise Unavailable(f"the cluster's folder cannot be read: {error}") from error
 
 
 @contextmanager

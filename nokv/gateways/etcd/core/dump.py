@@ -62,6 +62,7 @@ class Dump:
     auth: Accounts = field(default_factory=Accounts)
     applied_index: int = 0
     term: int = 0
+    cluster_id: int = field(default=0, compare=False)  # of the cluster that was dumped; loading ignores it
 
 
 def dump_of(machine: Machine) -> Dump:
@@ -69,7 +70,8 @@ def dump_of(machine: Machine) -> Dump:
     keyspace, applied = machine.keyspace, machine.applied
     leases = {lease_id: lease.ttl_s for lease_id, lease in sorted(machine.leases.live.items())}
     changes = _changes(keyspace)
-    return Dump(keyspace.revision, keyspace.compacted, changes, leases, machine.accounts, applied.index, applied.term)
+    position = applied.index, applied.term, machine.roster.cluster_id
+    return Dump(keyspace.revision, keyspace.compacted, changes, leases, machine.accounts, *position)
 
 
 def _changes(keyspace: Keyspace) -> Iterator[Change]:
