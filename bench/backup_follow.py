@@ -33,6 +33,7 @@ from nokv.backup.storage import FolderStorage
 from nokv.backup.tail import DirectoryTail, Reading
 from nokv.backup.upload import Upload
 from nokv.cluster.timestamps import compose
+from nokv.env.clock import SystemClock
 
 KEYS = [b"key %08d" % number for number in random.Random(1).sample(range(10**8), 100_000)]
 VALUES = [random.Random(number).randbytes(100) for number in range(100_003)]
@@ -119,7 +120,7 @@ def compare(
 def measure_replay(folder: Path, seconds: int) -> None:
     """Restore a chain of 1,000 puts a second. Each has a time of its own, as in a cluster, which is the worst case."""
     nokv.open(folder / "empty").close()
-    storage, tail = FolderStorage(str(folder / "hour")), DirectoryTail(str(folder / "empty"))
+    storage, tail = FolderStorage(str(folder / "hour")), DirectoryTail(str(folder / "empty"), SystemClock())
     with Upload(storage, "hour", private=False, full=False, say=lambda _line: None, progress=None) as upload:
         upload.mark(f"{FOLLOWED}0")
         chain = ChainWriter(upload.id, start := tail.begin())

@@ -20,6 +20,7 @@ from hashlib import sha256
 from itertools import chain, pairwise
 from typing import NamedTuple
 
+from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.rows import add_deletes, changed_rows, delete_item, pack_rows, rows_size, take_rows
 from nokv.backup.frames import FrameWriter, read_frames
 from nokv.backup.listing import Backup, run_file
@@ -63,6 +64,7 @@ class Run:
     salt: str
     live_bytes: int = 0  # in the source
     row_bytes: int = 0  # in this run and the earlier ones
+    checksum: int = 0  # of the rows of the source, wherever its ranges are cut
     keys: Counter[int] = field(default_factory=Counter)  # in the source, by family
 
 
@@ -146,14 +148,15 @@ def store_run(
     difference = _Difference(runs, writer, bytes.fromhex(run.salt))
     in_gap = False  # the previous range was empty
     for low, high, rows, size, expected in _ranges(pages, earlier, run.keys):
-        digest = _digest(rows)
+        packed = pack_rows(rows)
+        digest, run.checksum = _digest(packed), crc32c(packed, run.checksum)
         if digest != expected:
             difference.compare(low, high, rows)
         elif rows:
             difference.end_deletes()
         # Consecutive empty ranges become one, so that later backups skip the deleted keys by its digest.
         if rows and in_gap:
-            digests.add(low, _digest([]))
+            digests.add(low, _digest(b""))
         if rows or high == END:
             digests.add(high, digest)
         in_gap = not rows
@@ -167,8 +170,8 @@ def store_run(
     return run
 
 
-def _digest(rows: list[Row]) -> bytes:
-    return sha256(pack_rows(rows)).digest()[:DIGEST_BYTES]
+def _digest(packed_rows: bytes) -> bytes:
+    return sha256(packed_rows).digest()[:DIGEST_BYTES]
 
 
 def _ranges(

@@ -49,7 +49,7 @@ class Sighting(NamedTuple):
     seed: Identity | None = None  # the directory from which a cluster has grown
     digest: str = ""
     has_lost_writes: bool = False  # a follower has seen that it lacks writes that it had before
-    differs_from: str = ""  # the id of a backup whose rows are known to be different
+    checksum: int = 0  # as in `Lineage`
 
 
 @dataclass(slots=True)
@@ -149,6 +149,12 @@ class Histories:
         A history with writes that no other one has is the last of its own group. Whether a copy has all writes of its
         parent is known only from their positions, which counts with `trust_copies`."""
         current = self.current()
+
+        def repeats(one: History, other: History) -> bool:
+            forks = (*one.lineage.forks, *other.lineage.forks)
+            is_proven = trust_copies or all(fork.reason != COPY or fork in self._heads[one.id].forks for fork in forks)
+            return is_proven and other in current and self._heads[other.id][:2] == self._heads[one.id][:2]
+
         last = [
             one
             for one in self.all
@@ -156,7 +162,7 @@ class Histories:
             or not any(
                 self._includes(other, one, trust_copies=trust_copies)
                 or self._has_lost(other, one)
-                or (other in current and self._heads[other.id][:2] == self._heads[one.id][:2])
+                or repeats(one, other)
                 for other in self.all
             )
         ]
@@ -165,7 +171,7 @@ class Histories:
             if one not in last:
                 successors = [other for other in last if self._includes(other, one, trust_copies=trust_copies)]
                 successors = successors or [other for other in last if self.outdates(other, one)] or current
-                same_head = [other for other in current if self._heads[other.id][:2] == self._heads[one.id][:2]]
+                same_head = [other for other in current if repeats(one, other)]
                 members[max(same_head or successors, key=current.__contains__).id].append(one)
         return [[backup for one in (*members[head.id], head) for backup in one.backups] for head in last]
 
@@ -244,7 +250,7 @@ class Histories:
         era += seen.data_ms < after_ms - CLOCK_STEP_MS and not (seen.kind == "cluster" and own)
         kept = tuple(fork for age, fork in enumerate(reversed(forks)) if age < FORKS_MAX or self.get(fork.parent))[::-1]
         place = identity.database, identity.location, identity.incarnation
-        return Lineage(history_id, *place, position, written_ms, after_ms, era, kept)
+        return Lineage(history_id, *place, position, written_ms, after_ms, era, kept, seen.checksum)
 
     def _place_cluster(self, seen: Sighting) -> tuple[str, tuple[Fork, ...]]:
         """Place a cluster or etcd. Its location is its id, and its incarnation rises with a recovery."""
@@ -297,13 +303,12 @@ class Histories:
 
         # 2. It continues that history, unless it has lost writes or is a copy.
         tip = parent.tip
-        is_whole = identity.position >= tip.position and not seen.has_lost_writes
-        if is_whole and (is_here(parent) or parent.is_earlier):
-            return parent.id, parent.lineage.forks
         position = min(identity.position, tip.position)
-        last = parent.backups[-1]
-        if identity.position == last.position and seen.differs_from == last.id:  # It has other writes, but as many.
-            position = max(position - 1, 0)
+        records = (backup.history for backup in parent.backups if backup.position == identity.position)
+        if any(seen.checksum and record and record.checksum not in (0, seen.checksum) for record in records):
+            position = max(position - 1, 0)  # It has had as many writes, but other ones.
+        if position == tip.position and not seen.has_lost_writes and (is_here(parent) or parent.is_earlier):
+            return parent.id, parent.lineage.forks
         reason = LOST_WRITES if has_place(parent) else COPY
         return self._fork(parent, seen, reason, position=position, start=position)
 

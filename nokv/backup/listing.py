@@ -121,6 +121,7 @@ class Lineage:
     after_ms: int = 0  # the last time that the repository had of this history or its parent before, or 0
     era: int = 0  # rises when the source's clock is found to have gone back
     forks: tuple[Fork, ...] = ()  # oldest first
+    checksum: int = 0  # of all rows of a directory in which none expires, or 0
 
 
 @dataclass(slots=True, frozen=True)
@@ -240,7 +241,7 @@ def decode_backup(data: bytes, path: str) -> Backup:
 def _lineage(entry: dict[str, Any]) -> Lineage:
     """Raise TypeError, KeyError or AttributeError if the record is malformed."""
     one = Lineage(**{**entry, "forks": tuple(Fork(**fork) for fork in entry["forks"])})
-    numbers = [one.database, one.incarnation, one.position, one.written_ms, one.after_ms, one.era]
+    numbers = [one.database, one.incarnation, one.position, one.written_ms, one.after_ms, one.era, one.checksum]
     check_fields(numbers=numbers, texts=[one.id, one.location])
     for fork in one.forks:
         numbers = [fork.database, fork.position, fork.start, fork.ends_ms, *fork.known.values()]

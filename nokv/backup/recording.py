@@ -147,7 +147,7 @@ class Session:
     keep_s: int
     must_exist: bool
     catalog: Catalog | None = None  # the last one that was read, so that its lists are not read again
-    has_lost_writes: bool = False  # the source has lost writes since the last base was begun
+    has_lost_writes: bool = False  # the source has lost writes, and no chain has followed it since
     failed_bases: list[str] = field(default_factory=list)  # the ids of those that are still in the repository
 
 
@@ -327,8 +327,6 @@ class Recording:
 
         def announce() -> None:
             self.base = created.backup
-            if self._has_lost_writes and self.is_reading:
-                self._session.has_lost_writes = False
 
         return announce
 
@@ -378,6 +376,8 @@ class Recording:
                 )
                 self._enqueue(*chain.cut())
             chain.add(reading)
+            if self.base is not None:  # This read proves that nothing was lost since the base.
+                self._session.has_lost_writes = False
             if reading.is_current:
                 self._read_s = began_s
         self.held_bytes = self._tail.held_bytes() if has_more else 0

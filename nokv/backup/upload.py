@@ -108,7 +108,7 @@ class Upload:
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
         self._inherited: list[BackupFile] = []  # the files of the parent's runs, including those of its ancestors
         self._parent_link: BackupFile | None = None  # the entry that names the parent's list, if there is a parent
-        self._same_as_parent = ""  # the id of the previous backup, if it has exactly the rows of the parent
+        self._checksum = 0  # of all rows
         self._files: list[BackupFile] = []  # the files of this backup, stored or shared
         self._written: list[str] = []  # the names that were written to this backup's folder
         self._last_listing: set[str] = set()  # the names that `_check_folder` last found in that folder
@@ -185,6 +185,7 @@ class Upload:
             run = store_run(source.pages(), self._storage, parent=None, runs=[], store=self.add, progress=progress)
         self._about = {"families": dict(families), "salt": run.salt}
         self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
+        self._checksum = run.checksum
         return run.keys
 
     def add(self, name: str, data: Buffer) -> None:
@@ -207,10 +208,7 @@ class Upload:
         self._finish_all()
 
         # 1. Find its history.
-        has_changes = self._parent_link is not None and any(file.run is not None for file in self._files)
-        seen = seen._replace(has_lost_writes=self.has_lost_writes)
-        if is_exact and has_changes:
-            seen = seen._replace(differs_from=self._same_as_parent)
+        seen = seen._replace(has_lost_writes=self.has_lost_writes, checksum=self._checksum if is_exact else 0)
         history = self._histories.place(seen)
 
         # 2. Store the list. It names the parent's list instead of the inherited files.
@@ -274,7 +272,6 @@ class Upload:
         """Return the backups whose runs this one builds on, and these runs. All their files can be read now."""
         earlier = self.catalog.sources().get(self._name)
         chain = self.catalog.chain(earlier[-1]) if earlier and self._may_share(earlier[-1]) else []
-        all_runs = len(chain)
         if chain:
             chain = chain[: runs_to_keep(chain)]
         if not chain:
@@ -286,7 +283,6 @@ class Upload:
             if is_mostly_stale(chain[-1], runs, source):
                 return [], []
         usable = self._usable_runs(chain[-1])
-        self._same_as_parent = earlier[-1].id if earlier and usable == all_runs else ""
         return chain[:usable], runs[:usable]
 
     def _usable_runs(self, parent: Backup) -> int:

@@ -1,4 +1,4 @@
-"""The fuzz targets for BACKUP.json, the frames of a run, a follower's objects, and encrypted repositories."""
+"""The fuzz targets for BACKUP.json, NOKV-HISTORY, the frames of a run, a follower's objects, and encryption."""
 
 import json
 import zlib
@@ -10,23 +10,39 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.backup import encryption
 from nokv.backup.chain import Entry, decode_changes, encode_changes
 from nokv.backup.frames import decode_frame, encode_frame
-from nokv.backup.listing import Backup, BackupFile, decode_backup, encode_backup
+from nokv.backup.history import Histories, History, Tip
+from nokv.backup.listing import Backup, BackupFile, Fork, Lineage, decode_backup, encode_backup
+from nokv.engine.directory.contents import HISTORY_MAGIC
+from nokv.engine.directory.history import Branch, Identity, decode_identity, encode_identity
 from nokv.env.whole import json_checksum
 from tests.fuzz.target import Target, put32, seal_tail
 
 ID = "20260301T143000000Z-abcd0123"
 FILES = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64) for name in ("CURRENT", "000004.sst"))
 RUN = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64, "etag/7") for name in ("run00.json", "run01.digests"))
+HISTORY = Lineage("b", 7, "host:/data", 3, 9, 1, 1, 0, (Fork("restore", "a", 6, 4, 8, 1, {"a": 5}, ["a"]),), 77)
 BACKUPS = [
-    Backup(ID, 1, "directory", FILES, name="host:/data", sequence=9, private=False),
-    Backup(ID, 1, "cluster", FILES[:1], timestamp=5 << 18, digest="00ff", keys=3, name="c1"),
-    Backup(ID, 1, "directory", RUN, name="host:/data", families={"plain": 0, "more": 16}, live_bytes=5, row_bytes=9),
+    Backup(ID, 1, "directory", FILES, name="host:/data", sequence=9, private=False, format=3),
+    Backup(ID, 1, "cluster", FILES[:1], timestamp=5 << 18, digest="00ff", keys=3, name="c1", format=3),
+    Backup(
+        ID,
+        1,
+        "directory",
+        RUN,
+        name="host:/data",
+        families={"plain": 0, "more": 16},
+        live_bytes=5,
+        row_bytes=9,
+        history=HISTORY,
+    ),
 ]
 
 
 def parse(data):
     backup = decode_backup(bytes(data), "BACKUP.json")
     assert all(".." not in file.path.split("/") + file.name.split("/") for file in backup.files)
+    histories = Histories([History([backup], Tip(backup.position, 0, 0))])
+    assert histories.groups(trust_copies=False) == [[backup]] and histories.line(*histories.current())
     return backup.order, backup.data_ms, backup.new_bytes, backup.runs, backup.links
 
 
@@ -42,6 +58,24 @@ def seal(data):
 
 def lists():
     return Target([encode_backup(backup) for backup in BACKUPS], parse, (3, 200, 6400), None, seal)
+
+
+def identities():
+    def parse_identity(data):
+        identity = decode_identity(bytes(data), "NOKV-HISTORY")
+        assert decode_identity(encode_identity(identity), "NOKV-HISTORY") == identity
+
+    def seal_identity(data):
+        try:
+            fields = json.loads(data[len(HISTORY_MAGIC) :])
+            fields.pop("crc32c", None)
+        except (ValueError, AttributeError, TypeError):
+            return  # No checksum can be computed, and the parser has to refuse it as it is.
+        data[len(HISTORY_MAGIC) :] = json.dumps({**fields, "crc32c": json_checksum(fields)}).encode()
+
+    branches = Branch("restore", 6, 4, 8, "a", {"a": 5}, "00ff"), Branch("rollback", 7, 9, 9, "", {})
+    corpus = [encode_identity(Identity(7)), encode_identity(Identity(8, branches, "host:/data", 3, 9))]
+    return Target(corpus, parse_identity, (2, 200, 6400), None, seal_identity)
 
 
 def parse_frame(data):

@@ -604,6 +604,7 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "family_catalog": family_parsers.catalogs,
     "range_record": family_parsers.range_records,
     "backup_list": backup_lists.lists,
+    "history": backup_lists.identities,
     "backup_frame": backup_lists.frames,
     "backup_changes": backup_lists.changes,
     "backup_key": backup_lists.key_objects,

@@ -184,7 +184,9 @@ class BackupSim:
                 machine.is_unproven &= machine.follower._announced.began_s * 1000 <= machine.lost_ms
 
         ports = Ports(machine.clock, start, _at_once)
-        machine.follower = follow_directory(machine.path, Link(self), keep_s=self.keep_s, source="shop", say=say, ports=ports)
+        machine.follower = follow_directory(
+            machine.path, Link(self), keep_s=self.keep_s, source="shop", say=say, ports=ports
+        )
 
     def kill_follower(self, machine):
         if machine.follower is not None:
@@ -387,6 +389,10 @@ BACKUP_MUTANTS = {
     "a_chain_claims_skipped_time": ((tail.DirectoryTail, "_tick", _without_jumps),),
     "a_chain_outlives_lost_writes": ((tail.LogTail, "_is_anchored", lambda _: lambda self: True),),
     "a_refused_repeat_is_an_error": (
-        (recording, "write_once", lambda _: lambda storage, path, data, private: storage.write(path, data, private=private)),
+        (
+            recording,
+            "write_once",
+            lambda _: lambda storage, path, data, private: storage.write(path, data, private=private),
+        ),
     ),
 }

@@ -25,6 +25,7 @@ QUICK = {
     "nokv.backup.follow.PAUSE_S_MAX": 0.02,
     # A starved machine must not turn a test's times into gaps.
     "nokv.backup.tail.BLUR_MS_MAX": 600_000,
+    "nokv.backup.recording.BEHIND_S": 600.0,
 }
 
 
@@ -39,12 +40,13 @@ class Running:
 
     def catch_up(self):
         """Wait until every earlier write can be restored."""
-        called_s = time.monotonic()
+        now_s = self.follower._now_s
+        called_s = now_s()
 
         def is_stored():
             if self.result.done():
                 raise AssertionError(f"the follower has ended with {self.result.result()}")
-            return time.monotonic() - self.follower.lag_s > called_s + 0.001
+            return now_s() - self.follower.lag_s > called_s + 0.001
 
         until(is_stored, f"the follower catches up: {self.lines}")
 

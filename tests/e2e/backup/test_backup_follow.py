@@ -399,6 +399,62 @@ def test_stores_that_report_no_expiry_times_are_refused(tmp_path, monkeypatch):
     assert all(expires_ms for _, _, expires_ms in restored(tmp_path / "place")["plain"])  # a last base may have the key
 
 
+def test_one_history_from_a_directory_through_a_recovery_and_back(tmp_path):
+    data, place, site = tmp_path / "data", tmp_path / "place", tmp_path / "data.cluster"
+
+    def histories():
+        listed = json.loads(ok("backup", "list", place, "--json"))
+        assert len({row["name"] for row in listed["backups"]}) == 1
+        return [(row["begun_by"], row["state"]) for row in listed["histories"]]
+
+    ok("put", "stage", "directory", "--db", data)
+    ok("backup", "create", place, "--db", data)
+    ok("migrate", "run", "--db", data, "--keep")
+    try:
+        local = LocalCluster.load(site)
+        with follower(place, site, log := tmp_path / "log"):
+            local.kill("store-3")
+            with nokv.connect(local.coordinator_addresses, timeout_s=120) as db:
+                db.put(b"lost", b"1")
+            until(lambda: len(restored(place)["plain"]) == 2)
+            assert histories() == [(None, "current")]
+            local.kill("store-1"), local.kill("store-2")
+            recover = ("region", "recover", "--db", local.role("store")[2].workdir, "--all", "--confirm", "recover all")
+            until(lambda: call(*recover).returncode == 0)
+            local.start("store-3")
+            with nokv.connect(local.coordinator_addresses, timeout_s=120) as db:
+                db.put(b"stage", b"recovered")
+            until(lambda: log.read_text().count("following") == 2)
+        assert restored(place)["plain"] == [(b"stage", b"recovered", None)] and "recovered" in log.read_text()
+        ok("migrate", "collapse", "--db", site, "--workdir", tmp_path / "back")
+    finally:
+        ok("cluster", "down", "--dir", site)
+    ok("put", "stage", "collapsed", "--db", tmp_path / "back")
+    (name,) = {row["name"] for row in json.loads(ok("backup", "list", place, "--json"))["backups"]}
+    ok("backup", "create", place, "--db", tmp_path / "back", "--source", name)
+    assert histories() == [(None, "outdated"), ("recovery", "outdated"), ("collapse", "current")]
+    assert restored(place)["plain"] == [(b"stage", b"collapsed", None)]
+
+
+def test_a_follower_of_the_previous_release_is_upgraded_in_its_chain(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    data, place, log = tmp_path / "data", tmp_path / "place", tmp_path / "old.log"
+    words = [environment_of("0.9.0") / "bin" / "nokv", "backup", "follow", place, "--db", data, "--source", "shop"]
+    with nokv.open(data) as db, open(log, "w") as errors, subprocess.Popen(words, stderr=errors, cwd=tmp_path) as old:
+        try:
+            until(lambda: "following" in log.read_text())
+            db.put(b"before", b"1")
+            ok("backup", "create", place, "--db", data, "--source", "shop")
+            db.put(b"only in the old chain", b"1")
+            until(lambda: restored(place) == content(db))
+        finally:
+            old.kill()
+        with follower(place, data, tmp_path / "log", "--source", "shop"):
+            db.put(b"after", b"1")
+        ok("backup", "prune", place, "--keep-last", 1)
+        assert restored(place) == content(db) and "warning" not in (tmp_path / "log").read_text()
+
+
 # -- the files that we ship -------------------------------------------------------------------------------------------
 def test_the_command_lines_of_the_unit_and_the_sidecar(tmp_path):
     deploy, volume, place = ROOT / "examples/deploy", tmp_path / "volume", tmp_path / "place"

@@ -19,7 +19,7 @@ import nokv
 from nokv.backup.bulk import write_database
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
-from nokv.backup.listing import Backup, BackupFile, decode_backup, encode_backup
+from nokv.backup.listing import Backup, BackupFile, Lineage, decode_backup, encode_backup
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
@@ -283,6 +283,7 @@ LIST = Backup(
         BackupFile("wal/1.wal", f"{ID}/wal/1.wal", 0, "0" * 64),
     ),
     9,
+    history=Lineage("a"),
 )
 
 
@@ -294,7 +295,7 @@ def test_the_list_survives_its_encoding() -> None:
 def test_no_name_leads_out_of_the_directory(name: str) -> None:
     for bad in (BackupFile(name, f"{ID}/x", 1, "0" * 64), BackupFile("x", f"{ID}/{name}", 1, "0" * 64)):
         with pytest.raises(Corruption):
-            decode_backup(encode_backup(Backup(ID, 5, "directory", (bad,))), "list")
+            decode_backup(encode_backup(Backup(ID, 5, "directory", (bad,), history=Lineage("a"))), "list")
 
 
 def test_damaged_lists_are_corruption() -> None:
@@ -316,7 +317,7 @@ def test_damaged_lists_are_corruption() -> None:
     for name in body:
         for value in (None, -1, "x", [], {}, 1.5, [1], [{}], True):
             changed = {**body, name: value}
-            data = {"format": 3, "crc32c": f"{json_checksum(changed):08x}", "backup": changed}
+            data = {"format": 4, "crc32c": f"{json_checksum(changed):08x}", "backup": changed}
             try:
                 decode_backup(json.dumps(data).encode(), "list")
             except Corruption:

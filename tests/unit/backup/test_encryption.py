@@ -132,7 +132,6 @@ def test_every_damaged_file_fails_verify_and_restore(folder):
 
 
 def test_later_backups_store_only_changes_and_can_be_pruned(folder, monkeypatch):
-    monkeypatch.setattr(encryption, "CACHE_BYTES_MAX", 1000)
     storage, rng = open_storage("place", key_file="key"), random.Random(2)
     with nokv.open("data") as db:
         db.put_many({b"%05d" % number: rng.randbytes(50) for number in range(5000)})
@@ -150,6 +149,25 @@ def test_a_listing_has_the_plain_sizes(folder, size):
     storage.write(path, data := random.Random(size).randbytes(size), private=True)
     assert [stored[:2] for stored in storage.list()] == [(path, size)]
     assert b"".join(storage.read(path)) == data and storage.read_part(path, size // 2, 9) == data[size // 2 :][:9]
+
+
+def test_a_part_of_a_file_needs_only_its_own_chunks(folder):
+    class Counting(FolderStorage):
+        downloaded = 0
+
+        def read_part(self, path, offset, size):
+            self.downloaded += size
+            return super().read_part(path, offset, size)
+
+    storage, path = open_storage(inner := Counting("place"), key_file="key"), "20270101T000000000Z-00000001/file"
+    storage.write(path, data := random.Random(1).randbytes(1 << 20), private=True)
+    assert storage.read_part(path, 500_000, 20_000) == data[500_000:520_000] and 0 < inner.downloaded < 50_000
+    (stored,) = folder.glob("place/*/file")
+    intact = stored.read_bytes()
+    for wrong in (intact[:56] + intact[56 + 16_400 :], b"x" * 56 + intact[56:], intact[:505_000]):
+        stored.write_bytes(wrong)
+        with pytest.raises(nokv.Corruption):
+            open_storage("place", key_file="key").read_part(path, 500_000, 20_000)
 
 
 def test_of_two_founders_only_one_key_stays(folder):

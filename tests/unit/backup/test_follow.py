@@ -8,12 +8,12 @@ import re
 import shutil
 import threading
 import time
-from types import SimpleNamespace
 
 import pytest
 
 import nokv
 from nokv.backup import follow, recording, tail
+from nokv.backup.background import Ports
 from nokv.backup.catalog import freshness, read_catalog
 from nokv.backup.chain import HEARTBEAT_S, SILENCE_S_MAX, Ending, read_chain
 from nokv.backup.create import create_from_database
@@ -23,6 +23,7 @@ from nokv.backup.storage import FolderStorage
 from nokv.backup.times import format_time, parse_timestamp
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
+from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported, Unavailable
 from tests.e2e.helpers.commands import call, ok
@@ -85,6 +86,17 @@ class Gate:
                 return read(own)
 
         monkeypatch.setattr(tail.DirectoryTail, "read", locked_read)
+
+
+class SteppedClock(SystemClock):
+    def __init__(self, wall_ms=0):
+        self.wall_ms, self.paused_ms = wall_ms, 0
+
+    def monotonic_ns(self):
+        return super().monotonic_ns() + self.paused_ms * 10**6
+
+    def time_ms(self):
+        return super().time_ms() + self.wall_ms + self.paused_ms
 
 
 def write_something(rng, db):
@@ -324,12 +336,11 @@ def test_two_followers_and_a_nightly_backup(data, place):
     assert restored(place) == last
 
 
-def test_a_clock_that_is_set_back(data, place, monkeypatch):
-    with following(data, place) as running, nokv.open(data) as db:
+def test_a_clock_that_is_set_back(data, place):
+    with following(data, place, ports=Ports(clock := SteppedClock())) as running, nokv.open(data) as db:
         db.put(b"clock", b"right")
         earlier, before = running.moment(), content(db)
-        behind = SimpleNamespace(time_ns=lambda: time.time_ns() - 3600 * 10**9, monotonic=time.monotonic)
-        monkeypatch.setattr(tail, "time", behind)
+        clock.wall_ms = -3600_000
         running.said("the clock was set back")
         db.put(b"clock", b"an hour behind")
         running.catch_up()
@@ -338,19 +349,119 @@ def test_a_clock_that_is_set_back(data, place, monkeypatch):
     assert assert_gap(place, parse_timestamp("30m ago"), "the follower was stopped")[0] == after
 
 
-def test_writes_whose_time_is_unknown_leave_a_gap_without_a_new_base(data, place, monkeypatch):
-    gate, ahead_ns = Gate(monkeypatch), [0]
-    monkeypatch.setattr(
-        tail, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + ahead_ns[0], monotonic=time.monotonic)
-    )
+def test_a_clock_that_is_behind_at_the_start_claims_no_time_that_it_skips(data, place):
     with following(data, place) as running, nokv.open(data) as db:
+        earlier, before = running.moment(), content(db)
+        db.delete(b"first")
+    with following(data, place, ports=Ports(clock := SteppedClock(-7200_000))) as running:
+        clock.wall_ms = 0
+        running.said("the clock has jumped ahead")
+    assert restored(place, earlier) == before
+    assert_gap(place, parse_timestamp("1h ago"), "the clock has jumped ahead")
+
+
+def test_a_time_that_the_clock_has_shown_twice_is_refused(data, place):
+    with following(data, place, ports=Ports(clock := SteppedClock())) as running, nokv.open(data) as db:
+        before, clock.paused_ms = content(db), 60_000
+        running.moment()
+    with nokv.open(data) as db:
+        db.delete(b"first")
+    with following(data, place) as running:
+        twice = running.moment()
+    with pytest.raises(nokv.PreconditionFailed, match="twice") as refusal:
+        restored(place, twice)
+    ids = re.findall(r"--backup (\S+)", refusal.value.hint)
+    assert [restored(place, twice, backup_id=one) for one in ids] == [before, {"plain": []}]
+
+
+def test_writes_whose_time_is_unknown_leave_a_gap_without_a_new_base(data, place, monkeypatch):
+    gate = Gate(monkeypatch)
+    with following(data, place, ports=Ports(clock := SteppedClock())) as running, nokv.open(data) as db:
         before, _ = content(db), running.moment()
         with gate.lock:
             db.put(b"some time", b"1")
-            unknown, ahead_ns[0] = now(), 3600 * 10**9
+            unknown, clock.paused_ms = now(), 3600_000
+        running.said("a gap begins, because the follower is too far behind")
         running.catch_up()
         assert assert_gap(place, unknown, "the follower was too far behind") == [before, content(db)]
     assert running.follower.bases == 1
+
+
+def test_the_time_without_a_follower_is_reported(data, place):
+    for _ in range(2):
+        with following(data, place) as running:
+            running.moment()
+        now()
+    assert "cannot be restored" in running.lines[0]
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_a_follower_that_is_behind_gives_up_its_backlog(data, place, monkeypatch, is_disk_full):
+    """It does so if the program needs the space, or if a new base costs less."""
+    monkeypatch.setattr(recording, "OUTBOX_BYTES_MAX", 1)
+    monkeypatch.setattr(tail, "READ_BYTES", 1)
+    gate, bucket = Gate(monkeypatch), Bucket(place)
+    with following(data, bucket) as running, nokv.open(data, wal_segment_bytes=1 << 16) as db:
+        first = running.follower._recordings[0]
+        with gate.lock:
+            bucket.is_down = True
+            db.put_many({b"%d" % number: bytes(1000) for number in range(9)})
+        until(lambda: first._is_full)
+        current = db.stats()["wal"]["active_segment"]
+        db.put(b"large", bytes(300_000))
+        free_segments(db, current)
+        until(lambda: first.held_bytes)
+        if is_disk_full:
+            monkeypatch.setattr(tail, "disk_space", lambda *_: (1000, 1 << 30))
+            running.said("the disk is getting full")
+        else:
+            monkeypatch.setattr(recording, "BEHIND_S", 0.0)
+            monkeypatch.setattr(follow, "BACKLOG_BYTES_MIN", 0)
+            stuck, write = f"changes/{first.base.id}/", bucket.write
+
+            def write_all_but_the_old_chain(path, data, *, private):
+                if path.startswith(stuck) and first.is_reading:
+                    raise Unavailable("the link is slow")
+                write(path, data, private=private)
+
+            monkeypatch.setattr(bucket, "write", write_all_but_the_old_chain)
+            bucket.is_down = False
+            running.said("too far behind to catch up")
+            monkeypatch.setattr(recording, "BEHIND_S", 600.0)
+        until(lambda: not first._tail._log._held)
+        bucket.is_down = False
+        running.catch_up()
+        assert restored(place) == content(db)
+
+
+def test_failed_bases_are_removed_and_lists_are_read_once(data, place, monkeypatch):
+    class Watched(Bucket):
+        refused, lists = 0, []
+
+        def read(self, path):
+            self.lists += [path] if path.endswith("BACKUP.json") else []
+            return super().read(path)
+
+        def etag(self, path):
+            return "as a bucket has"
+
+        def write(self, path, data, *, private):
+            if path.endswith(".digests") and running and self.refused < 3:
+                self.refused += 1
+                raise nokv.Corruption("the base fails late")
+            super().write(path, data, private=private)
+
+    running, bucket = None, Watched(place)
+    with nokv.open(data) as db:
+        old = create_from_database(db, bucket).backup.id
+        bucket.lists.clear()
+        with following(data, bucket, keep_s=3600) as running:
+            monkeypatch.setattr(follow, "CHAIN_BYTES_MIN", 1)
+            db.put(b"new", b"1")
+            until(lambda: running.follower.bases == 2)
+    catalog = read_catalog(FolderStorage(str(place)))
+    assert bucket.refused == 3 and not catalog.unfinished and len(list(place.glob("changes/*"))) == 2
+    assert bucket.lists.count(f"{old}/BACKUP.json") == 1
 
 
 def test_an_outage_of_the_bucket_is_reported_and_bounded(data, place, monkeypatch):
@@ -366,15 +477,31 @@ def test_an_outage_of_the_bucket_is_reported_and_bounded(data, place, monkeypatc
         for number in range(200):
             db.put(b"%d" % number, rng.randbytes(10_000))
         (active,) = running.follower._recordings
-        until(lambda: active._outbox_bytes >= 100_000)
+        until(lambda: active._is_full)
         refused = len(bucket.requests)
         until(lambda: len(bucket.requests) > refused + 5)
-        assert active._outbox_bytes + active.chain.pending_bytes < 150_000
+        assert sum(len(one.data) for one in active._outbox) + active.chain.pending_bytes < 150_000
         running.lines.clear()
         bucket.is_down = False
         running.said("caught up")
         running.catch_up()
         assert restored(place) == content(db) and running.follower.bases == 1
+
+
+def test_a_bucket_that_refuses_overwrites_and_loses_answers(data, place):
+    class WriteOnce(Bucket):
+        def write(self, path, data, *, private):
+            exists = (place / path).exists()
+            if not exists:
+                super().write(path, data, private=private)
+            if exists or not path.startswith("changes/") or "/00000001-" in path:
+                raise nokv.NotAllowed("the object exists")  # as after a repeat within the client
+            raise Unavailable("the answer was lost")
+
+    with following(data, WriteOnce(place)) as running, nokv.open(data) as db:
+        db.put(b"a", b"1")
+        running.catch_up()
+        assert restored(place) == content(db)
 
 
 def test_a_stop_during_an_outage_says_what_is_missing(data, place, monkeypatch):
@@ -508,7 +635,18 @@ def test_a_killed_write_leaves_no_object(place, monkeypatch, can_rename):
 
 
 # -- pruning ----------------------------------------------------------------------------------------------------------
-def test_the_period_is_kept_with_the_state_before_it(data, place):
+@pytest.mark.parametrize("days_ahead", [6, 30])
+def test_starts_with_a_clock_that_is_ahead_prune_nothing(data, place, days_ahead):
+    for minutes in (-2 * 1440, -1440, 0, days_ahead * 1440, days_ahead * 1440):
+        with following(data, place, keep_s=7 * 86400, ports=Ports(SteppedClock(minutes * 60_000))):
+            pass
+    assert not prune(place, keep_last=1).removed and len(list(place.glob("changes/*"))) == 5
+
+
+def test_the_period_is_kept_with_the_state_before_it(data, place, monkeypatch):
+    monkeypatch.setattr(
+        "nokv.backup.prune.GAP_MS_MIN", YEAR_2100_MS
+    )  # The times below stand for times that have passed.
     storage, moments = FolderStorage(str(place)), {}
     with nokv.open(data) as db:
         nightly = create_from_database(db, place, source="shop").backup
@@ -525,7 +663,8 @@ def test_the_period_is_kept_with_the_state_before_it(data, place):
     assert len(expire(storage, "shop", YEAR_2100_MS).kept) == 1 and restored(place) == moments[times[3]]
 
 
-def test_a_shorter_period_applies_only_when_the_other_follower_has_stopped(data, place):
+def test_a_shorter_period_applies_only_when_the_other_follower_has_stopped(data, place, monkeypatch):
+    monkeypatch.setattr("nokv.backup.prune.GAP_MS_MIN", YEAR_2100_MS)
     storage = FolderStorage(str(place))
     for _ in range(2):
         with following(data, place, keep_s=3600, source="shop"):

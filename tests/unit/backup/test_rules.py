@@ -12,6 +12,7 @@ import pytest
 import nokv
 from nokv.backup.changes import Source
 from nokv.backup.create import create_from_database, create_from_open_directory
+from nokv.backup.history import Sighting
 from nokv.backup.listing import Backup
 from nokv.backup.objects import parse_url
 from nokv.backup.prune import prune, retained
@@ -19,6 +20,7 @@ from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore, verify
 from nokv.backup.times import parse_timestamp
 from nokv.backup.upload import Upload
+from nokv.engine.directory.history import Identity
 from tests.e2e.helpers.commands import call, ok
 
 
@@ -176,17 +178,20 @@ def test_a_committed_backup_is_passed_over_only_on_request(tmp_path, monkeypatch
     assert restore(moved, tmp_path / "new", older).id == older
 
 
-def test_a_backup_that_arrives_late_in_a_replica_is_older_than_those_made_there(tmp_path):
+def test_a_backup_that_arrives_late_in_a_replica_does_not_replace_those_made_there(tmp_path):
     place, replica = tmp_path / "place", tmp_path / "replica"
     create_from_open_directory(make(tmp_path / "db"), place, source="shop")
     shutil.copytree(place, replica)
     for value in (b"2", b"3", b"4"):
         make(tmp_path / "db", value)
-    create_from_open_directory(tmp_path / "db", place, source="shop")
+    late = create_from_open_directory(tmp_path / "db", place, source="shop").backup
     restore(replica, tmp_path / "rescued")
     newest = create_from_open_directory(make(tmp_path / "rescued", b"5"), replica, source="shop").backup
     shutil.copytree(place, replica, dirs_exist_ok=True)
-    assert restore(replica, tmp_path / "new") == newest and prune(replica, keep_last=1).kept == [newest.id]
+    with pytest.raises(nokv.PreconditionFailed, match="several databases have gone on"):
+        restore(replica, tmp_path / "new")
+    assert prune(replica, keep_last=1).kept == [late.id, newest.id]
+    assert restore(replica, tmp_path / "new", history=newest.history_id) == newest
 
 
 def test_the_order_of_a_clusters_backups(tmp_path):
@@ -194,7 +199,8 @@ def test_the_order_of_a_clusters_backups(tmp_path):
         storage = open_storage(tmp_path / "place")
         with Upload(storage, "shop", private=True, full=True, say=print, progress=None) as upload:
             upload.add_rows({"plain": 0}, Source(list, lambda *_: None), lambda: 0)
-            return upload.commit("cluster", 1, cluster_now=now, timestamp=timestamp).backup.id
+            seen = Sighting("cluster", Identity(location="cluster:1", position=timestamp), 1)
+            return upload.commit(seen, 1, cluster_now=now).backup.id
 
     first, of_an_earlier_time = back_up(900, now=901), back_up(800, now=902)
     after_a_rebuild = [back_up(100, now=101), back_up(200, now=201)]  # the new cluster's clock is behind

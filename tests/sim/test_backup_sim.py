@@ -1,0 +1,20 @@
+"""Followers on machines that fail and return, with one bucket (tests/sim/backup.py)."""
+
+import pytest
+
+from tests.sim.backup import BACKUP_MUTANTS
+from tests.sim.seeds import first_found, run_seed
+
+
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 150), marks=pytest.mark.long(ci=True))], ids=str)
+def test_every_restore_is_a_true_state_or_a_refusal(seeds):
+    for seed in seeds:
+        outcome = run_seed("backup", seed, "", seed == 0)
+        assert outcome.report is not None, f"seed {seed}: {outcome.violation or outcome.error}"
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("mutant", BACKUP_MUTANTS)
+def test_a_planted_bug_is_found(mutant):
+    found = first_found("backup", mutant, range(300))
+    assert found.violation, found.error
