@@ -49,6 +49,7 @@ class Sighting(NamedTuple):
     seed: Identity | None = None  # the directory from which a cluster has grown
     digest: str = ""
     has_lost_writes: bool = False  # a follower has seen that it lacks writes that it had before
+    read_position: int = 0  # that follower has read the source up to here, but may not have stored it all yet
     checksum: int = 0  # as in `Lineage`
 
 
@@ -355,7 +356,7 @@ class Histories:
         ends_ms = max(seen.data_ms, parent.tip.seen_ms)
         fork = Fork(reason, parent.id, parent.lineage.database, position, start, ends_ms, {parent.id: position}, [])
         if reason in _IN_PLACE:
-            fork = replace(fork, known={parent.id: parent.tip.position}, replaced=[parent.id])
+            fork = replace(fork, known={parent.id: max(parent.tip.position, seen.read_position)}, replaced=[parent.id])
         return _history_id(seen.identity, parent.id), (*parent.lineage.forks, fork)
 
 

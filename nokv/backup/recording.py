@@ -148,6 +148,7 @@ class Session:
     must_exist: bool
     catalog: Catalog | None = None  # the last one that was read, so that its lists are not read again
     has_lost_writes: bool = False  # the source has lost writes, and no chain has followed it since
+    read_position: int = 0  # the furthest position that one of its chains has reached
     failed_bases: list[str] = field(default_factory=list)  # the ids of those that are still in the repository
 
 
@@ -307,7 +308,7 @@ class Recording:
             ports=session.ports,
         )
         self._upload = upload
-        upload.has_lost_writes = self._has_lost_writes
+        upload.has_lost_writes, upload.read_position = self._has_lost_writes, session.read_position
         upload.begin()
         upload.mark(f"{FOLLOWED}{session.keep_s}")
         snapshot_s, start = self._now_s(), tail.begin()
@@ -376,6 +377,7 @@ class Recording:
                 )
                 self._enqueue(*chain.cut())
             chain.add(reading)
+            self._session.read_position = max(self._session.read_position, reading.position)
             if self.base is not None:  # This read proves that nothing was lost since the base.
                 self._session.has_lost_writes = False
             if reading.is_current:

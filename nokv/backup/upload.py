@@ -117,6 +117,8 @@ class Upload:
         """The repository as it was before this backup."""
         self.has_lost_writes = False
         """A follower sets this if it has seen the source lose writes, which then begins a new history."""
+        self.read_position = 0
+        """A follower sets this to the position that its earlier chains will reach once they are stored."""
         self._histories = Histories([])
         self._about: dict[str, Any] = {}  # set by `add_rows`: the fields of `Backup` that describe the rows
         # Set once, just before COMMITTED is written. Other backups may build on this one as soon as that marker
@@ -208,7 +210,8 @@ class Upload:
         self._finish_all()
 
         # 1. Find its history.
-        seen = seen._replace(has_lost_writes=self.has_lost_writes, checksum=self._checksum if is_exact else 0)
+        seen = seen._replace(has_lost_writes=self.has_lost_writes, read_position=self.read_position)
+        seen = seen._replace(checksum=self._checksum if is_exact else 0)
         history = self._histories.place(seen)
 
         # 2. Store the list. It names the parent's list instead of the inherited files.
