@@ -93,6 +93,7 @@ nav:
       - docs/internals/execution.md
       - docs/internals/transactions.md
       - docs/internals/raft.md
+      - docs/internals/backup_histories.md
       - Formats:
           - docs/internals/formats/README.md
           - docs/internals/formats/*.md

@@ -103,6 +103,9 @@ class ClusterTail:
         with self._base_resources:
             return upload_cluster(upload, self._reader)
 
+    def check_base(self) -> None:
+        """Do nothing, because the snapshot holds no file."""
+
     def read(self) -> Reading:
         try:
             is_current = self._run(self._fetch())

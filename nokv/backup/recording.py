@@ -289,9 +289,10 @@ class Recording:
 
     # -- the base -----------------------------------------------------------------------------------------------------
     def _prepare(self) -> Callable[[], None]:
-        def check_cancelled(_done: int, _total: int) -> None:
+        def may_go_on(_done: int, _total: int) -> None:
             if self.is_cancelled:
                 raise _Cancelled
+            self._tail.check_base()
 
         session = self._session
         self._tail = tail = self._resources.enter_context(closing(session.connect()))
@@ -303,7 +304,7 @@ class Recording:
             private=tail.private,
             full=False,
             say=session.say,
-            progress=check_cancelled,
+            progress=may_go_on,
             earlier=session.catalog,
             ports=session.ports,
         )

@@ -22,6 +22,7 @@ from nokv.backup.history import CLOCK_STEP_MS
 from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Upload
 from nokv.cluster.timestamps import physical_ms
+from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
 from nokv.engine.directory.history import location_of, read_identity
 from nokv.engine.directory.mode import STANDALONE, read_mode
@@ -30,6 +31,7 @@ from nokv.engine.manifest.log import CURRENT
 from nokv.engine.reader import LiveManifest
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import table_name
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.tail import LogTail, Stop
 from nokv.env.files import OsFiles, disk_space
 from nokv.env.ports import Clock
@@ -96,6 +98,10 @@ class Tail(Protocol):
 
     def store_base(self, upload: Upload) -> Created:
         """Store and commit that snapshot as a backup."""
+        ...
+
+    def check_base(self) -> None:
+        """Raise Busy if the program needs the disk space that the snapshot holds. Only `store_base` calls this."""
         ...
 
     def read(self) -> Reading:
@@ -176,6 +182,7 @@ class DirectoryTail:
         self._created_ms = self._clocks.wall_ms
         self._log.start(snapshot.stats()["reader"]["segment"], snapshot.sequence)
         self._versions = snapshot._versions
+        self._snapshot_sizes = _sizes(self._versions)
         self._families = dict(self._versions.families)
         # These are the times of the last read, of the last read that was current, and of the last one with entries.
         self._latest = self._until = self._written = end_of_ms(self._created_ms)
@@ -184,6 +191,12 @@ class DirectoryTail:
     def store_base(self, upload: Upload) -> Created:
         with self._snapshot:
             return upload_snapshot(upload, self._snapshot, self._identity, self._created_ms)
+
+    def check_base(self) -> None:
+        free, capacity = disk_space(self._files, self._path)
+        sizes = self._snapshot_sizes
+        if capacity and sum(sizes.values()) > free and self._removed_bytes(sizes) > free:
+            raise Busy(f"the disk of {self._path} has no room to keep a snapshot", hint="free some space there")
 
     def read(self) -> Reading:
         # 1. Read the log, and then the manifest.
@@ -248,15 +261,16 @@ class DirectoryTail:
 
     def held_bytes(self) -> int:
         log_bytes = self._log.removed_bytes()
-        tables = (meta for level in self._versions.current.files() for meta in level)
-        removed = (meta for meta in tables if not self._files.exists(f"{self._path}/{table_name(meta.number)}"))
-        size = log_bytes + sum(meta.size for meta in removed)
+        size = log_bytes + self._removed_bytes(_sizes(self._versions))
         free, capacity = disk_space(self._files, self._path)
         if capacity and size > free * FREE_SHARE_MAX:
             raise Broken(
                 Ending.BEHIND, f"it has given up {size >> 20} MiB of removed files, as the disk is getting full"
             )
         return log_bytes
+
+    def _removed_bytes(self, sizes: dict[str, int]) -> int:
+        return sum(size for name, size in sizes.items() if not self._files.exists(f"{self._path}/{name}"))
 
     def stop_reading(self) -> None:
         self._log.close()
@@ -286,3 +300,9 @@ class DirectoryTail:
 
     def close(self) -> None:
         self._resources.close()
+
+
+def _sizes(versions: VersionSet) -> dict[str, int]:
+    """Return the size of each table and value file that `versions` keeps open, by its name."""
+    tables = {table_name(meta.number): meta.size for level in versions.current.files() for meta in level}
+    return tables | {value_name(meta.number): meta.size for meta in versions.values.metas.values()}

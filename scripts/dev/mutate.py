@@ -50,7 +50,7 @@ SOURCES = (
 )
 TESTS = ("tests/unit/client", "tests/unit/cluster/mvcc", "tests/unit/cluster/raftstore", "tests/sim", "tests/fuzz")
 MARKS = "(not long or (sample and long(ci=True))) and not e2e"
-OTHER_SIMULATORS = ("raft_sim", "control_sim", "etcd_sim", "lease_exploration")
+OTHER_SIMULATORS = ("backup_sim", "raft_sim", "control_sim", "etcd_sim", "lease_exploration")
 SWAPS: dict[type, type] = {
     ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt, ast.Eq: ast.NotEq, ast.NotEq: ast.Eq,
     ast.Is: ast.IsNot, ast.IsNot: ast.Is, ast.In: ast.NotIn, ast.NotIn: ast.In, ast.And: ast.Or, ast.Or: ast.And,

@@ -407,6 +407,7 @@ def test_one_history_from_a_directory_through_a_recovery_and_back(tmp_path):
         assert len({row["name"] for row in listed["backups"]}) == 1
         return [(row["begun_by"], row["state"]) for row in listed["histories"]]
 
+    nokv.open(data).close()
     ok("put", "stage", "directory", "--db", data)
     ok("backup", "create", place, "--db", data)
     ok("migrate", "run", "--db", data, "--keep")

@@ -1,5 +1,6 @@
 """A follower of a directory: every time gives exact data or a named gap."""
 
+import contextlib
 import errno
 import json
 import os
@@ -432,6 +433,19 @@ def test_a_follower_that_is_behind_gives_up_its_backlog(data, place, monkeypatch
         bucket.is_down = False
         running.catch_up()
         assert restored(place) == content(db)
+
+
+def test_a_base_gives_up_removed_tables_when_the_disk_is_full(data, monkeypatch):
+    monkeypatch.setattr(tail, "disk_space", lambda *_: (1, 1 << 30))
+    with nokv.open(data) as db:
+        db.flush()
+        with contextlib.closing(tail.DirectoryTail(str(data), SystemClock())) as source:
+            source.begin()
+            source.check_base()
+            db.put(b"first", b"2")
+            db.compact()
+            with pytest.raises(nokv.Busy, match="no room to keep a snapshot"):
+                source.check_base()
 
 
 def test_failed_bases_are_removed_and_lists_are_read_once(data, place, monkeypatch):

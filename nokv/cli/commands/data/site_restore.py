@@ -23,6 +23,7 @@ __all__ = ["restore"]
 @dir_option
 @click.option("--backup", metavar="ID", help="Restore this backup.  [default: the newest]")
 @click.option("--source", metavar="NAME", help="Choose among the databases in REPOSITORY.")
+@click.option("--history", metavar="ID", help="Choose among databases that have gone on under one source.")
 @click.option("--at", metavar="TIME", help="Restore the data as of this time.")
 @click.option("--key-file", type=click.Path(), help="The key of an encrypted repository.  [env: NOKV_BACKUP_KEY_FILE]")
 @output_option
