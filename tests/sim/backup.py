@@ -89,7 +89,8 @@ class Link(MemoryBucket):
         if sim.is_write_once and path in self.objects:
             raise NotAllowed("the object exists")
         super().write(path, data, private=private)
-        if sim.rng.random() < sim.lost_answers:
+        # Whether an index equals an earlier one, and is left out, depends on a salt that no seed determines.
+        if not path.endswith(".blocks") and sim.rng.random() < sim.lost_answers:
             sim.faults["lost answer"] += 1
             raise Unavailable("the answer was lost")
 

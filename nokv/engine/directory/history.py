@@ -14,8 +14,10 @@ import contextlib
 import os
 from typing import Any, NamedTuple
 
-from nokv.engine.directory.contents import HISTORY_FILE, HISTORY_MAGIC, WAL_DIRECTORY
+from nokv.engine.directory.contents import HISTORY_FILE, HISTORY_MAGIC, WAL_DIRECTORY, resembles_own
 from nokv.engine.manifest.log import CURRENT, new_database_id, read_current, read_database_id
+from nokv.env.files import file_mode
+from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption
@@ -82,8 +84,8 @@ def read_identity(files: Files, path: str, position: int) -> Identity:
 
 
 def _read(files: Files, path: str) -> Identity:
-    with contextlib.suppress(FileNotFoundError):
-        return decode_identity(files.read_file(f"{path}/{HISTORY_FILE}"), f"{path}/{HISTORY_FILE}")
+    if files.exists(file := f"{path}/{HISTORY_FILE}") and resembles_own(files, file):
+        return decode_identity(files.read_file(file), file)
     name = read_current(files, f"{path}/{CURRENT}")
     while True:
         try:
@@ -95,8 +97,10 @@ def _read(files: Files, path: str) -> Identity:
 
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
-    """Durably record the identity of a directory that no other process writes to."""
-    replace_file(f"{path}/{HISTORY_FILE}", encode_identity(identity), files)
+    """Durably record the identity of a directory that no other process writes to. A user's file of that name stays."""
+    if file_mode(files, file := f"{path}/{HISTORY_FILE}") and not resembles_own(files, file):
+        raise in_the_way(file)
+    replace_file(file, encode_identity(identity), files)
 
 
 def begin_history(files: Files, path: str, reason: str, sequence: int) -> None:
