@@ -52,17 +52,24 @@ LEVELS = {
     """,
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
     "-O1": """
-        runtime.* cluster.* redis.* rpc.* threads.* base.fields base.pending base.prefault base.rows db.transaction
-        read.probe shared.controlpage shared.sweep sst.salvage sst.sample sst.table sst.tablefile sst.valuefile
+        runtime.* cluster.* redis.* rpc.* text.* threads.* typed.* base.budget base.fields base.pending base.rows
+        db.inline db.transaction read.probe shared.controlpage shared.sweep sst.salvage sst.sample sst.table
+        sst.tablefile sst.valuefile
     """,
     # These wrap system calls, or run once for each file.
-    "-Og": "base.disk base.guard sst.tableproperties threads.process threads.scheduling",
+    "-Og": """
+        base.disk base.guard base.prefault sst.tableproperties threads.process threads.scheduling
+        threads.watchdog
+    """,
 }
 
 # Cython marks the functions that initialize a module as small code. Clang has neither option.
 GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("O0")))', "-ftrack-macro-expansion=0"]
 # With GCC's default limit, many `cdef inline` functions remain calls, which slows scans by a tenth.
 GCC_O2_FLAGS = ["--param=max-inline-insns-single=300"]
+# These passes take a sixth of the time of -O2, and find little in Cython's output.
+GCC_O2_FLAGS += [f"-fno-{name}" for name in ("gcse", "ipa-icf", "rerun-cse-after-loop", "schedule-insns2")]
+GCC_O2_FLAGS += ["-fno-thread-jumps", "-fno-tree-tail-merge"]
 
 # The Python code of the servers and of their client relies on the GIL, so importing one of these modules enables it.
 NEED_THE_GIL = ("cluster", "redis", "rpc")
