@@ -16,5 +16,6 @@ The public functions are in `create`, `follow`, `restore` (with `verify`), `prun
     prune.py      removes old backups
     collapse.py   turns a cluster, or stopped_store.py, into a directory; bulk.py turns sorted rows into tables
     copy.py       makes any store equal to a snapshot of another; endpoints.py opens the two
+    opening.py    opens a directory for a command
     transfer/     imports and exports rows, as files or from other databases
 """

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import nokv
+from nokv.backup.opening import open_directory, require_readable
 from nokv.backup.transfer.bulk import BulkRows
-from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
+from nokv.backup.transfer.directory import DirectoryRows
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.privacy import is_private
 from nokv.env.whole import make_private_directory

@@ -14,7 +14,7 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from nokv.api.numeric import python_scalar
 from nokv.cache.classes import class_name
@@ -354,12 +354,13 @@ def _load(kind: int, data: bytes, serializer: Serializer | None) -> Any:
     raise Malformed("a cache entry has an unknown format", found=kind, hint="delete it, or clear the cache")
 
 
-class _JsonWriter(NamedTuple):
+class _JsonWriter:
     """Gives values a form for JSON. Types that JSON lacks become {"": [type name, content]}, so that every value is
     restored exactly. Only with `exact` does that hold for a scalar of numpy."""
 
-    exact: bool
-    uses_columns: bool
+    def __init__(self, *, exact: bool, uses_columns: bool) -> None:
+        self.exact = exact
+        self.uses_columns = uses_columns
 
     def tree(self, value: Any) -> Any:
         kind = type(value)

@@ -359,7 +359,8 @@ def open_target(
     With `at`, a cluster's rows are all read at this timestamp, or at the present one if it is 0.
     """
     if target.workdir is not None:
-        from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
+        from nokv.backup.opening import open_directory, require_readable
+        from nokv.backup.transfer.directory import DirectoryRows
 
         require_readable(target.workdir, write=write)
         db = open_directory(target.workdir, write=write, create=create, join=True)
@@ -393,7 +394,7 @@ def open_data(target: Target, *, write: bool, timeout_s: float) -> Iterator[Any]
         with connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir()) as client:
             yield client if target.family is None else client.family(target.family)
         return
-    from nokv.backup.transfer.directory import open_directory, require_readable
+    from nokv.backup.opening import open_directory, require_readable
 
     require_readable(target.workdir, write=write)
     with open_directory(target.workdir, write=write, join=True) as db:

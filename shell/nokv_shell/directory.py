@@ -7,7 +7,7 @@ import threading
 
 import nokv
 from nokv.api import Store, Transaction
-from nokv.backup.transfer.directory import open_directory
+from nokv.backup.opening import open_directory
 from nokv.cli.output import note
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import read_mode

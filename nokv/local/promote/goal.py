@@ -18,7 +18,7 @@ from itertools import pairwise
 from nokv.admin.promotion.init import DEFAULT_IDS, check_left_behind
 from nokv.admin.promotion.plan import store_regions
 from nokv.admin.promotion.status import Status, status
-from nokv.backup.transfer.directory import open_directory
+from nokv.backup.opening import open_directory
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE, collapse_command
 from nokv.env.paths import unused_path

@@ -18,7 +18,7 @@ from nokv.admin.maintenance.facts import any_store_runs, store_facts
 from nokv.admin.promotion.init import DEFAULT_IDS, seed_region
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.status import status
-from nokv.backup.transfer.directory import open_directory
+from nokv.backup.opening import open_directory
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord

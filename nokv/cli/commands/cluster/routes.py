@@ -30,7 +30,7 @@ def regions(target: Target, output: str) -> None:
     missing = []
     if target.workdir is not None:
         from nokv.admin.maintenance.views import hosted_regions
-        from nokv.backup.transfer.directory import open_directory
+        from nokv.backup.opening import open_directory
 
         with open_directory(target.workdir, write=False) as db:
             payload: Regions = {"source": "store-local", "workdir": target.workdir, "regions": hosted_regions(db)}

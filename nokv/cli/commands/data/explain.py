@@ -57,7 +57,7 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
 
 def _in_directory(workdir: str, family: str, key: bytes) -> tuple[list[ExplainedStep], int | None]:
     """Trace a read in a directory. Return its steps, and the size of the value or None if the key is missing."""
-    from nokv.backup.transfer.directory import open_directory, require_readable
+    from nokv.backup.opening import open_directory, require_readable
 
     require_readable(workdir, write=False)
     with open_directory(workdir, write=False) as db:

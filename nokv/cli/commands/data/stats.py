@@ -38,7 +38,7 @@ def stats(
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
     if workdir is not None:
-        from nokv.backup.transfer.directory import open_directory
+        from nokv.backup.opening import open_directory
 
         with open_directory(workdir, write=False) as db:
             payload = {"source": "workdir", "workdir": workdir, "mode": db.mode, "stats": dict(db.stats())}

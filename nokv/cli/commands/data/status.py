@@ -78,7 +78,7 @@ def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
 
 def _of_directory(workdir: str) -> dict[str, Any]:
     """Return the JSON fields that describe a database directory."""
-    from nokv.backup.transfer.directory import open_directory
+    from nokv.backup.opening import open_directory
 
     with open_directory(workdir, write=False) as db:
         found = {"target": workdir, "mode": db.mode, "version": nokv.__version__}

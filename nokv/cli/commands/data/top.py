@@ -43,7 +43,7 @@ def top(target: Target, interval_s: float, times: int | None, output: str) -> No
         if target.workdir is None:
             source = _Cluster(target)
         else:
-            from nokv.backup.transfer.directory import open_directory
+            from nokv.backup.opening import open_directory
 
             source = _Directory(stack.enter_context(open_directory(target.workdir, write=False)))
         source.sample()  # a rate needs two samples, and a wrong address should fail at once

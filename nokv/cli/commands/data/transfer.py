@@ -29,10 +29,10 @@ import click
 
 from nokv._ext.text.pages import without_expiry
 from nokv.api.literal import format_literal
+from nokv.backup.opening import require_readable
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
 from nokv.backup.transfer.bulk import BulkRows, pages_of
 from nokv.backup.transfer.destination import check_format, promised_format, writing
-from nokv.backup.transfer.directory import require_readable
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
 from nokv.backup.transfer.foreign import foreign_kind, open_foreign
 from nokv.backup.transfer.odd_rows import OddRows

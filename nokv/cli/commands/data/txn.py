@@ -87,7 +87,7 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
 def _database(target: Target, timeout_s: float) -> AbstractContextManager[Any]:
     if target.workdir is None:
         return nokv.connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir())
-    from nokv.backup.transfer.directory import open_directory
+    from nokv.backup.opening import open_directory
 
     return open_directory(target.workdir, write=True, join=True)
 

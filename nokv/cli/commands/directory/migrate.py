@@ -217,7 +217,7 @@ def init(
 
 def recorded_coordinators(workdir: str | None) -> str:
     """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
-    from nokv.backup.transfer.directory import open_directory
+    from nokv.backup.opening import open_directory
     from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 
     if workdir is not None:

@@ -181,7 +181,7 @@ def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
 def _save(workdir: str, repository: str) -> str:
     """Make a backup, and return its id."""
     from nokv.backup.create import create_from_database
-    from nokv.backup.transfer.directory import open_directory
+    from nokv.backup.opening import open_directory
 
     with open_directory(workdir, write=True) as db:
         return create_from_database(db, repository).backup.id

@@ -102,7 +102,7 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
         return cast("AsyncStore", client)
     from nokv.aio.db import AsyncDB
     from nokv.aio.threads import Host
-    from nokv.backup.transfer.directory import require_readable
+    from nokv.backup.opening import require_readable
     from nokv.engine.opening import open_db
 
     require_readable(workdir, write=True)

@@ -238,7 +238,7 @@ def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib
 
         tls_dir = tls_dir or current_tls_dir()
         return ClusterDatabase(connect_async(target.coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir))
-    from nokv.backup.transfer.directory import require_readable
+    from nokv.backup.opening import require_readable
 
     require_readable(target.workdir, write=True)
     disk_bytes = _disk_bytes(target.workdir) or TIB  # A file system that reports no size is taken to be large.

@@ -24,8 +24,8 @@ from typing import IO, Any
 
 import click
 
+from nokv.backup.opening import open_directory, require_readable
 from nokv.backup.transfer.destination import check_format, writing
-from nokv.backup.transfer.directory import open_directory, require_readable
 from nokv.cli.commands.data.transfer import reading
 from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of

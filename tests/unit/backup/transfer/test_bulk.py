@@ -10,9 +10,10 @@ import pytest
 
 import nokv
 from nokv.admin.promotion.init import init
+from nokv.backup.opening import open_directory, require_readable
 from nokv.backup.transfer.bulk import PAGE_ROWS, BulkRows
 from nokv.backup.transfer.cluster import ClusterRows
-from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
+from nokv.backup.transfer.directory import DirectoryRows
 from nokv.client.loop_thread import LoopThread
 from nokv.errors import ModeError, UsageError
 from nokv.local.cluster import LocalCluster

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 import nokv
-from nokv.backup.transfer.directory import require_readable
+from nokv.backup.opening import require_readable
 from nokv.cluster.metaroot.server import ServerPorts
 from nokv.errors import Locked, ModeError, NoKVError, PreconditionFailed
 from nokv.gateways.etcd.core.commands import encode
