@@ -12,6 +12,8 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 __all__ = ["WebTokens"]
 
 CACHED_TOKENS_MAX = 4096
+# As in etcd, the audience, the subject and the id that another issuer adds are ignored.
+_CHECKS: Any = {"require": ["exp"], "verify_aud": False, "verify_sub": False, "verify_jti": False}
 
 
 class WebTokens:
@@ -64,16 +66,18 @@ class WebTokens:
     def user(self, token: str, revision: int | None) -> str | None:
         """Return the token's user, or None if it is invalid or expired.
 
-        Unless `revision` is None, the token is also refused if the accounts had another revision when it was issued."""
+        Unless `revision` is None, the token is also refused if it states a lower revision of the accounts. Another
+        issuer with the same key cannot know that revision, and states a high one."""
         claims = self._claims(token)
         name = claims.get("username")
-        is_current = revision is None or claims.get("revision") == revision
+        stated = claims.get("revision")
+        is_current = revision is None or (type(stated) in (int, float) and claims["revision"] >= revision)
         return name if isinstance(name, str) and is_current and time.time() < claims["exp"] else None
 
     def _verified_claims(self, token: str) -> dict[str, Any]:
         """Return the claims of a token, or none if it is invalid. They are cached, so `user` checks the time again."""
         try:
-            claims = self._jwt.decode(token, self._public_key, [self._method], options={"require": ["exp"]})
+            claims = self._jwt.decode(token, self._public_key, [self._method], options=_CHECKS)
         except self._jwt.InvalidTokenError:
             return {}
         return claims | {"exp": int(claims["exp"])}

@@ -163,6 +163,9 @@ def test_web_tokens(parse: Parse, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     unsigned = jwt.encode({"username": "ada", "revision": 7, "exp": 1 << 40}, None, "none")
     assert signed.user(token, 7) == shared.user(shared.issue("ada", 7), 7) == "ada"
     assert {signed.user(token, 8), shared.user(token, 7), signed.user(unsigned, 7), signed.user("é", 7)} == {None}
+    foreign = {"username": "ada", "exp": 1 << 40, "aud": "etcd", "iss": "other", "sub": 5}
+    for revision, user in ((7, "ada"), (1_000_000, "ada"), (6, None), ("8", None), (None, None)):
+        assert shared.user(jwt.encode(foreign | {"revision": revision}, shared._private_key, "HS256"), 7) == user
     monkeypatch.setattr("nokv.gateways.etcd.web_tokens.time", SimpleNamespace(time=lambda: time.time() + 602))
     assert signed.user(token, 7) is None
     for wrong in ("none,priv-key=secret", "HS256", "RS256,priv-key=ca/one/tls.key", "ES256,priv-key=secret"):
