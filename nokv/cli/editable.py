@@ -16,7 +16,7 @@ from nokv.cli.shapes import BYTES, INT, JSON_SHAPES, TEXT, value_shape
 from nokv.cluster.keytext import parse_typed, typed_text
 from nokv.errors import UsageError
 
-__all__ = ["from_editable", "to_editable"]
+__all__ = ["from_editable", "laid_out", "to_editable"]
 
 # One token of valid JSON, without the white space around it. The alternatives are, in this order: a string with its
 # escapes; an empty object; an empty array; one bracket, comma or colon; and a number, true, false or null. An empty
@@ -32,10 +32,12 @@ def to_editable(value: bytes) -> bytes:
     if shape != TEXT and not is_json:
         # The value is not readable as it is. Show it as a typed value, such as int(450), or else as quoted bytes.
         return (typed_text(value) or quote_bytes(value)).encode() + b"\n"
-    if is_json and _is_one_line(value):
-        return _indented(value) + b"\n"
-    # Text, and JSON that has its own layout, are shown unchanged.
-    return value.removesuffix(b"\n") + b"\n"
+    return laid_out(value).removesuffix(b"\n") + b"\n"
+
+
+def laid_out(value: bytes) -> bytes:
+    """Indent JSON that is on one line. Any other value, and JSON that has its own layout, is returned unchanged."""
+    return _indented(value) if _is_one_line(value) and value_shape(value) in JSON_SHAPES.values() else value
 
 
 def from_editable(edited: bytes, old: bytes) -> bytes:

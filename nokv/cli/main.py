@@ -27,7 +27,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
 
 try:
@@ -79,14 +79,6 @@ class LazyGroup(click.Group):
         """Return the name and one line of help of each subcommand, without the aliases."""
         return {name: text for name, (_, text) in self.lazy.items() if name not in self.hidden_names}
 
-    def inner_paths(self) -> Iterator[tuple[str, str]]:
-        """Yield the path of each command in a subgroup. This imports all commands, but only once it is iterated."""
-        ctx = click.Context(self)
-        for name in self.summaries():
-            with suppress(ModuleNotFoundError):  # Its extra is not installed.
-                if isinstance(group := self.get_command(ctx, name), click.Group):
-                    yield from ((name, inner) for inner in group.list_commands(ctx))
-
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.lazy)
 
@@ -112,7 +104,7 @@ class LazyGroup(click.Group):
             if ctx.parent:
                 near = nearest(word, self.lazy)
             else:  # At the top level, the word may also be a subcommand whose group was left out.
-                near = suggested_command(word, self.lazy, self.inner_paths())
+                near = suggested_command(word, self.lazy)
             hint = f" Did you mean `{near.replace(', or ', '` or `')}`?" if near else ""
             raise click.UsageError(f"no such command `{word}`.{hint}", ctx)
         return super().resolve_command(ctx, args)

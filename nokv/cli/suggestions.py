@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
-__all__ = ["FOREIGN_WORDS", "nearest", "suggested_command"]
+__all__ = ["FOREIGN_WORDS", "SUBCOMMANDS", "nearest", "suggested_command"]
 
 FOREIGN_WORDS = {
     "status": "info ping health endpoint \\conninfo",
@@ -48,11 +48,31 @@ FOREIGN_WORDS = {
 }
 """Maps a command to the words for it in redis-cli, psql, sqlite3, fdbcli, etcdctl, ldb and Unix shells."""
 
+SUBCOMMANDS = {
+    "family": "create drop",
+    "backup": "create follow mark list verify restore prune metrics keygen rekey",
+    "migrate": "run plan rename-family guide init status report expand transfer-leader remove-peer rollback collapse",
+    "explain": "get",
+    "cluster": "init up status kill stop start drill down install add replace remove recover restore reset",
+    "region": "list show split merge move replicate check locks recover",
+    "store": "list drain replace remove",
+    "root": "log snapshot status member recover verify audit transitions",
+    "upgrade": "status prepare restart enable",
+    "cert": "init issue",
+    "config": "check show",
+    "coordinator": "status",
+    "redis": "import export commands",
+    "etcd": "import export",
+    "wal": "dump",
+    "manifest": "show",
+    "sst": "show",
+    "blob": "show",
+}
+"""The commands of each group. Asking the groups would import all of them, which is slow."""
 
-def suggested_command(word: str, commands: Collection[str], paths: Iterable[tuple[str, ...]] = ()) -> str | None:
-    """Return the line that the user probably means by `word`. It begins with one of `commands`.
 
-    `paths` are the subcommands, such as ("backup", "restore"). They are read only for a word that no shell has."""
+def suggested_command(word: str, commands: Collection[str]) -> str | None:
+    """Return the line that the user probably means by `word`. It begins with one of `commands`."""
     word = word.lower().rstrip(";")
 
     # 1. It may be a command of another shell.
@@ -62,7 +82,7 @@ def suggested_command(word: str, commands: Collection[str], paths: Iterable[tupl
             return line if command in commands else None
 
     # 2. It may be a subcommand whose group was left out.
-    if found := [" ".join(path) for path in paths if path[-1] == word]:
+    if found := [f"{group} {word}" for group, names in SUBCOMMANDS.items() if word in names.split()]:
         return ", or ".join(found)
 
     # 3. It may be misspelled. Only commands with the same first letter or about the same length are considered,

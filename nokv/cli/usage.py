@@ -17,7 +17,15 @@ from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ra
 from nokv.cluster.keytext import next_prefix
 from nokv.errors import NotSupported, Unavailable
 
-__all__ = ["FamilyUsage", "count_with_progress", "estimate", "estimate_selected", "refine", "scan_usage"]
+__all__ = [
+    "FamilyUsage",
+    "count_with_progress",
+    "estimate",
+    "estimate_selected",
+    "largest_prefixes",
+    "refine",
+    "scan_usage",
+]
 
 SCANNED_KEYS_MAX = 20_000
 SCANNED_BYTES_MAX = 16 << 20
@@ -92,21 +100,43 @@ def estimate_selected(target: Target, selection: Selection, bounds: dict[str, by
     return usages[0] if usages else FamilyUsage(wanted)
 
 
+class _Budget:
+    """The keys and bytes that some scans may still read together."""
+
+    def __init__(self) -> None:
+        self.keys = SCANNED_KEYS_MAX
+        self.size = SCANNED_BYTES_MAX
+
+    def spend(self, keys: int, size: int) -> bool:
+        """Take a page from the budget, and return False if that is exceeded."""
+        self.keys -= keys
+        self.size -= size
+        return self.keys >= 0 and self.size >= 0
+
+
+def largest_prefixes(store: Any, usage: FamilyUsage, count: int) -> dict[bytes, tuple[float, float]]:
+    """Return the bytes and keys of a family's largest prefixes. Estimates are replaced by scans, within a budget.
+
+    This is for prefixes that are too small to be estimated. The sample then only says where to look."""
+    largest = dict(heapq.nlargest(count, usage.prefixes.items(), key=itemgetter(1)))
+    if usage.exact:
+        return largest
+    budget, measured = _Budget(), {}
+    for prefix in largest:
+        scanned = scan_usage(store, usage.name, prefix, largest=0, advance=budget.spend)
+        if not scanned.exact:
+            break
+        measured[prefix] = scanned.size, scanned.keys
+    return measured
+
+
 def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[FamilyUsage]:
     """Replace the estimates of small families with exact numbers."""
-    keys_left, bytes_left = SCANNED_KEYS_MAX, SCANNED_BYTES_MAX
-
-    def spend(keys: int, size: int) -> bool:
-        """Take a page from the budget of all scans, and return False if that is exceeded."""
-        nonlocal keys_left, bytes_left
-        keys_left -= keys
-        bytes_left -= size
-        return keys_left >= 0 and bytes_left >= 0
-
+    budget = _Budget()
     usages = {usage.name: usage for usage in estimates}
     for usage in sorted(estimates, key=lambda usage: usage.size):
-        if usage.keys <= keys_left and usage.size <= bytes_left:
-            scanned = scan_usage(store, usage.name, prefix, largest=0, advance=spend)
+        if usage.keys <= budget.keys and usage.size <= budget.size:
+            scanned = scan_usage(store, usage.name, prefix, largest=0, advance=budget.spend)
             # A scan that has run out of budget is only a lower bound, which may still beat the estimate.
             if scanned.exact or scanned.size > usage.size:
                 usages[usage.name] = scanned

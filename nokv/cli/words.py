@@ -21,6 +21,7 @@ from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, type
 from nokv.errors import UsageError
 
 __all__ = [
+    "READABLE_JSON_BYTES_MAX",
     "Forms",
     "Token",
     "commands_of",

@@ -88,10 +88,8 @@ def _arguments_of(definition: click.Command) -> list[click.Argument]:
     return [p for p in definition.params if isinstance(p, click.Argument)]
 
 
-def read(tokens: list[Token], *, is_final: bool = False) -> Command:
-    """Parse a line that may be unfinished. Raise UsageError for an unknown command or option.
-
-    If the line `is_final`, the hint for an unknown command may take its time and import all commands."""
+def read(tokens: list[Token]) -> Command:
+    """Parse a line that may be unfinished. Raise UsageError for an unknown command or option."""
     command = Command()
     for index, token in enumerate(tokens):
         # In a data command, a word such as -5 or -h is a key or a value.
@@ -109,9 +107,9 @@ def read(tokens: list[Token], *, is_final: bool = False) -> Command:
             _take_option(command, token)
         elif isinstance(command.definition, click.Group) and not command.parts:
             if index or token.text.lower() != "nokv":  # a leading `nokv` is skipped, so that hints can be pasted
-                _take_name(command, token.text.lower(), is_final=is_final)
+                _take_name(command, token.text.lower())
         elif command.name == "watch":
-            command.inner = read(tokens[index:], is_final=is_final)
+            command.inner = read(tokens[index:])
             command.onward = command.inner.onward
             break
         else:
@@ -128,7 +126,7 @@ def _hint(suggestion: str | None, otherwise: str) -> str:
     return f"did you mean {suggestion}?" if suggestion else otherwise
 
 
-def _take_name(command: Command, name: str, *, is_final: bool) -> None:
+def _take_name(command: Command, name: str) -> None:
     """Descend to the command or subcommand `name`. Raise UsageError, with a suggestion, if there is none."""
     if command.path:
         found = subcommand(command.definition, name)
@@ -139,7 +137,7 @@ def _take_name(command: Command, name: str, *, is_final: bool) -> None:
         name = ALIASES.get(name, name)
         found = OWN.get(name) or subcommand(cli, name)
         if found is None:
-            suggestion = suggested_command(name, all_commands(), cli.inner_paths() if is_final else ())
+            suggestion = suggested_command(name, all_commands())
             hint = _hint(suggestion, "help lists the commands")
             raise UsageError(
                 f"unknown command '{name[:80]}'", hint="| needs a space on each side" if "|" in name else hint
@@ -169,7 +167,7 @@ def parse(line: str) -> Command | None:
     if not tokens:
         return None
     require_closed(tokens)
-    command = read(tokens, is_final=True)
+    command = read(tokens)
     if command.name == "del":
         _refuse_unspaced_comment(command)
 

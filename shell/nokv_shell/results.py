@@ -8,11 +8,12 @@ from typing import Any
 from nokv.api import Store, Transaction
 from nokv.api.literal import format_literal
 from nokv.backup.transfer.bulk import is_full
+from nokv.cli.editable import laid_out
 from nokv.cli.layout import columns, cut, padded, width_of
 from nokv.cli.notation import key_formatter
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
-from nokv.cli.words import on_screen, readable
+from nokv.cli.words import READABLE_JSON_BYTES_MAX, on_screen, readable
 from nokv_shell.sinks import Sink
 from nokv_shell.target import Target
 
@@ -60,8 +61,11 @@ class Results:
             return False
         elif self._piped:
             text = payload["value"].decode("utf-8", "surrogateescape")
+        elif self._sink.terminal:
+            value = payload["value"]
+            text = on_screen(laid_out(value) if len(value) <= READABLE_JSON_BYTES_MAX else value, lines=True)
         else:
-            text = on_screen(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
+            text = format_literal(payload["value"])
         self._sink.write(text + "\n")
         return True
 

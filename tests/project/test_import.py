@@ -112,6 +112,7 @@ def test_get_on_a_directory_loads_the_engine_alone(tmp_path: Path) -> None:
     _run(f"import nokv; db = nokv.open({str(tmp_path / 'db')!r}); db.put(b'k', b'v'); db.close()")
     modules, folders = _loaded("get", "k", "--workdir", str(tmp_path / "db"))
     assert not modules & HEAVY, modules & HEAVY
+    assert not modules & {"random", "nokv.backup.transfer", "nokv.engine.server_api"}
     assert folders - KEY_NOTATION == {"_ext", "_version", "api", "backup", "cli", "engine", "env", "errors"}
 
 

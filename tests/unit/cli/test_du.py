@@ -85,3 +85,35 @@ def test_many_numbered_prefixes_are_joined(tmp_path):
     with nokv.open(tmp_path) as db:
         db.put_many({b"user%03d:name" % n: b"" for n in range(100)} | {b"v1:a": bytes(96), b"v2:a": bytes(96)})
     assert sizes("--db", tmp_path) == {"user": 1200, "v1:": 100, "v2:": 100}
+
+
+@pytest.fixture
+def screen(monkeypatch):
+    """Return the lines that `du` prints on a terminal of 24 lines."""
+    monkeypatch.setenv("LINES", "24")
+    monkeypatch.setattr("nokv.cli.output.terminal_limit", lambda limit: limit)
+    return lambda *words: ok("du", *words).splitlines()
+
+
+@pytest.mark.parametrize("is_sampled", [False, True])
+def test_the_lines_of_a_screen_go_to_the_family_that_takes_the_space(tmp_path, screen, is_sampled):
+    with nokv.open(tmp_path, families=["large", "small"]) as db:
+        db.family("large").put_many({b"%d:%d" % (1000 + n, m): bytes(1000) for n in range(1000) for m in (1, 2)})
+        db.family("small").put_many({b"%c:%d" % (97 + n, m): b"" for n in range(12) for m in (1, 2)})
+    with knobs({"cli.usage.SCANNED_KEYS_MAX": 100 if is_sampled else 10_000}):
+        lines = screen("--db", tmp_path)
+    assert [line.split()[0] for line in lines[1::12]] == ["large", "small"] and lines[14].startswith("total")
+    assert all(line.split()[1].lstrip("~") == "2" for line in lines[2:12])
+    assert len(screen("--db", tmp_path, "--limit", 12)) > 24
+
+
+@pytest.mark.parametrize("count", [3, 9, 40])
+def test_many_families_fit_the_screen(tmp_path, screen, count):
+    with nokv.open(tmp_path) as db:
+        for number in range(count):
+            family = db.family(f"f{number}", create=True)
+            family.put_many({b"%c:%d" % (97 + n, m): bytes(100) for n in range(12) for m in (1, 2)})
+    lines = screen("--db", tmp_path)
+    assert 18 <= len(lines) <= 22 and lines[-1].split()[:2] == ["total", str(24 * count)]
+    assert sum(line.startswith("f") for line in lines[1:]) == (count if count < 10 else 8)
+    assert count < 10 or lines[-2].split()[:4] == ["(32", "more", "families)", "768"]

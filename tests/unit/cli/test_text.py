@@ -27,23 +27,32 @@ def test_one_of_a_thing_is_no_plural() -> None:
     assert [counted(n, "era") for n in (0, 1, 2, 1234)] == ["0 eras", "1 era", "2 eras", "1,234 eras"]
 
 
-def test_execution_tells_the_restart_from_now() -> None:
+def execution_lines(**changed):
     restart = {"state": "ready", "region_count": 0, "raft_group_count": 0, "missing_raft_pointers": []}
-    lines = _text(
-        {
-            "store_id": 2,
-            "address": "127.0.0.1:1",
-            "mode": "cluster",
-            "problems": ["region 1 has no leader"],
-            "last_admission": [],
-            "waiting_writes": [],
-            "topology": [],
-            "moves": [],
-            "restart": {**restart, "pending_root_events": 0},
-            "regions": [{"id": 1, "peers": []}],
-            "leader_region_ids": [],
-        }
-    ).splitlines()
+    report = {
+        "store_id": 2,
+        "address": "127.0.0.1:1",
+        "mode": "cluster",
+        "problems": [],
+        "last_admission": [],
+        "waiting_writes": [],
+        "topology": [],
+        "moves": [],
+        "restart": {**restart, "pending_root_events": 0},
+        "regions": [{"id": 1, "peers": []}],
+        "leader_region_ids": [],
+    }
+    return _text(report | changed).splitlines()
+
+
+def test_execution_says_that_nothing_is_waiting() -> None:
+    assert "now: nothing is waiting" in execution_lines()
+    waiting = [{"region_id": 1, "state": "queued", "requests": 3}]
+    assert "now: nothing is waiting" not in execution_lines(waiting_writes=waiting)
+
+
+def test_execution_tells_the_restart_from_now() -> None:
+    lines = execution_lines(problems=["region 1 has no leader"])
     assert lines[0] == "PROBLEM  region 1 has no leader"
     assert lines[2:6] == [
         "hosts regions: 1",

@@ -1,8 +1,10 @@
 """A word from another database's shell gets the command that does the same here."""
 
+import click
 import pytest
 
-from nokv.cli.suggestions import FOREIGN_WORDS
+from nokv.cli.main import cli
+from nokv.cli.suggestions import FOREIGN_WORDS, SUBCOMMANDS
 from nokv.errors import UsageError
 from nokv_shell.grammar import parse
 from tests.e2e.helpers.commands import call
@@ -27,7 +29,6 @@ def test_the_shell_and_nokv_suggest_the_same(line, suggestion):
     assert f"Did you mean `{suggestion}`?" in call(*line.split()).stderr
 
 
-@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     ("word", "suggestion"),
     [
@@ -52,6 +53,13 @@ def test_each_word_is_unknown_and_each_suggestion_is_a_command():
             with pytest.raises(UsageError) as raised:
                 parse(word)
             assert raised.value.hint == f"did you mean {line}?"
+
+
+def test_the_table_of_subcommands_is_current():
+    context = click.Context(cli)
+    commands = {name: cli.get_command(context, name) for name in cli.summaries()}
+    groups = {name: command for name, command in commands.items() if isinstance(command, click.Group)}
+    assert {name: " ".join(group.list_commands(context)) for name, group in groups.items()} == SUBCOMMANDS
 
 
 def test_nokv_suggests_no_command_of_the_shell():

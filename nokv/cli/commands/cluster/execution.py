@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 __all__ = ["execution"]
 
+NOTHING_WAITS = "nothing is waiting"
+
 
 def _store_address(context: click.Context, _param: click.Parameter, text: str | None) -> str | None:
     """Return STORE if it is an address. A name sets the parameter `store_id` instead, so that NOKV_DB still applies."""
@@ -69,6 +71,7 @@ def execution(
     found: list[Mapping[str, object]] = []
     texts = []
     missing = []
+    idle = 0
     for address in _store_addresses(coordinators).values():
         try:
             answer = admin.run(views.execution, address, **filters)
@@ -79,6 +82,9 @@ def execution(
         else:
             found.append(answer)
             texts.append(_text(answer))
+            idle += _is_idle(answer)
+    if idle == len(found) > 1:
+        texts.append(f"{NOTHING_WAITS} on any of the {idle} stores")
     emit("execution", {"stores": found}, output, lambda _: "\n\n".join(texts))
     require_complete(missing)
 
@@ -101,10 +107,17 @@ def _address_of(store_id: int, coordinators: list[str]) -> str:
     return addresses[store_id]
 
 
+def _is_idle(payload: Execution) -> bool:
+    """Return True if the store has no problem, and no write, move or root event that waits."""
+    waits = payload["waiting_writes"], payload["moves"], payload["restart"]["pending_root_events"]
+    return not payload["problems"] and not any(waits)
+
+
 def _text(payload: Execution) -> str:
     """Format the report of one store: its problems and state, its latest requests, and its region changes."""
     restart = payload["restart"]
     missing = restart["missing_raft_pointers"]
+    now = NOTHING_WAITS if _is_idle(payload) else f"{counted(restart['pending_root_events'], 'root event')} pending"
     lines = [
         *(f"PROBLEM  {problem}" for problem in payload["problems"]),
         f"store {payload['store_id']} at {payload['address']}, mode {payload['mode']}",
@@ -112,7 +125,7 @@ def _text(payload: Execution) -> str:
         f"leads regions: {', '.join(map(str, payload['leader_region_ids'])) or 'none'}",
         f"at start: {restart['state']}, {counted(restart['region_count'], 'region')}, "
         f"{counted(restart['raft_group_count'], 'raft group')}" + (f", missing pointers {missing}" if missing else ""),
-        f"now: {counted(restart['pending_root_events'], 'root event')} pending",
+        f"now: {now}",
         *(move["text"] for move in payload["moves"] if not move["stuck"]),
         "",
         table(

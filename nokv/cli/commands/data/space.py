@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from collections import Counter
+from operator import itemgetter
 from typing import Any
 
 import click
@@ -15,13 +17,16 @@ from nokv.cli.output import emit, limit_option, note, output_option, size_text, 
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
-from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
+from nokv.cli.usage import FamilyUsage, estimate, largest_prefixes, refine, scan_usage
 from nokv.cluster.keytext import typed_text
 from nokv.errors import NotSupported
 
 __all__ = ["du", "families"]
 
 BAR_WIDTH = 20
+FRAME_LINES = 5
+"""The lines of the screen for the command, the table's head, its total, the note on estimates and the next prompt."""
+LINES_MIN = 6
 SINGLE_KEYS = 10
 """Without a limit, this many single keys are ranked. Listing all keys is the job of `keys`."""
 SHARE_MIN = 0.005
@@ -72,8 +77,16 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         filled = sorted((usage for usage in usages if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
+        rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
 
-    rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
+        # Only a terminal has a default limit.
+        is_default = click.get_current_context().get_parameter_source("limit") is click.core.ParameterSource.DEFAULT
+        if limit and is_default and output == "table" and filled:
+            if not rows[0]["prefixes"]:  # No prefix stands out, but the largest family should still show some.
+                rows[0]["prefixes"] = _rows_of(largest_prefixes(selection.store, filled[0], limit))
+            lines = shutil.get_terminal_size().lines - FRAME_LINES
+            rows = _fitted(rows, lines - (limit + 2 if exact else 0))
+
     payload: Row = {
         "prefix": wanted,
         "exact": all(usage.exact for usage in usages),
@@ -134,6 +147,42 @@ def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
         if keys > 1 or len(usage.prefixes) <= (limit or SINGLE_KEYS) or stands_out:
             rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
     return rows
+
+
+def _rows_of(prefixes: dict[bytes, tuple[float, float]]) -> list[Row]:
+    entries = sorted(((prefix, size, keys) for prefix, (size, keys) in prefixes.items()), key=_largest_first)
+    return [{"prefix": prefix, "keys": round(keys), "bytes": round(size)} for prefix, size, keys in entries]
+
+
+def _fitted(families: list[Row], lines: int) -> list[Row]:
+    """Return the families, which come largest first, with as many of their prefixes as fit into these lines.
+
+    A line goes to the family with the most bytes for each line that it has. One that shows as 0 % gets no prefixes."""
+    lines = max(lines, LINES_MIN)
+    total = sum(family["bytes"] for family in families)
+
+    # 1. The families take at most half of the lines, and the smallest ones share the last of those.
+    if len(families) > (room := lines // 2):
+        families, others = families[: room - 1], families[room - 1 :]
+        sums = {name: sum(family[name] for family in others) for name in ("keys", "bytes")}
+        exact = all(family["exact"] for family in others)
+        families.append({"name": f"({len(others)} more families)", **sums, "exact": exact, "prefixes": []})
+
+    # 2. Hand out the other lines. A family's first prefix also needs one for the rest of its keys.
+    lines -= len(families)
+    fitted = [{**family, "prefixes": []} for family in families]
+    claims = [
+        (family["bytes"] / rank, rank, shown, prefix)
+        for family, shown in zip(families, fitted, strict=True)
+        if family["bytes"] >= SHARE_MIN * total
+        for rank, prefix in enumerate(family["prefixes"], 1)
+    ]
+    for _, rank, shown, prefix in sorted(claims, key=itemgetter(0), reverse=True):
+        lines -= 2 if rank == 1 else 1
+        if lines < 0:
+            break
+        shown["prefixes"].append(prefix)
+    return fitted
 
 
 def _largest_first(entry: tuple[bytes, float, float]) -> tuple[float, bytes]:
