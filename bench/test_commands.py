@@ -37,6 +37,7 @@ ARGUMENTS = {
     "interpreters": "{python} --rounds 1",
     "joining": "--steady 5",
     "large_directory": "--gb 0.02 --rounds 1 --seconds 0.3 --directory {scratch}",
+    "local_cost": "--rounds 1 --seconds 0.5",
     "outage": "--records 200000 --part-size 16 --missed 200 --settle 2 --later 1 --steady 2",
     "promotion": "--records 30000",
     "real_data": "--only counters --rounds 1",

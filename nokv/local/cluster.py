@@ -24,8 +24,6 @@ import random
 import shlex
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -40,9 +38,11 @@ from nokv.client.description import CLIENT, FORMAT, client_tls_dir, read_descrip
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
 from nokv.env.paths import local_path
+from nokv.env.platform import LINUX
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
+from nokv.local.launcher import Launcher, execute
 from nokv.local.supervision import Supervision
 from nokv.local.systemd import check_no_unit
 from nokv.rpc import keyring
@@ -86,6 +86,8 @@ DASHBOARD = "dashboard"
 
 STOP_ORDER = ("etcd", "store", "coordinator", "meta-root")
 START_ORDER = tuple(reversed(STOP_ORDER))
+PLANES = frozenset({"meta-root", "coordinator", "store"})
+"""The roles whose code the launcher imports."""
 STOP_TIMEOUT_S = 15.0
 READY_TIMEOUT_S = 60.0
 POLL_S = 0.05
@@ -248,6 +250,7 @@ class LocalCluster:
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
         self._probe = probe
+        self._launcher: Launcher | None = None
 
     @property
     def supervision(self) -> Supervision:
@@ -612,6 +615,20 @@ class LocalCluster:
             self.wait_ready([name])
         return record
 
+    @contextlib.contextmanager
+    def launching(self) -> Iterator[None]:
+        """Let the servers of a local cluster that the block starts share their imports, if there are several."""
+        stopped = [record.arguments for record in self.records if record.role in PLANES and not record.is_running]
+        if not LINUX or self.outside is not None or self._launcher is not None or len(stopped) < 2:
+            yield
+            return
+        self._launcher = launcher = Launcher(_child_environment(is_local=True), stopped)
+        try:
+            yield
+        finally:
+            self._launcher = None
+            launcher.close()
+
     def _start_through_supervisor(self, record: ProcessRecord) -> None:
         self.supervision.ask_to_start(record.name)
         started = LocalCluster.load(self.directory).get(record.name)
@@ -626,19 +643,11 @@ class LocalCluster:
             make_private_directory(record.workdir)
         _forget_certificate(record.address)
         log_mode = 0o600 if self.is_private else 0o660  # A log may name the keys at which regions begin.
-        opener = partial(os.open, mode=log_mode)
-        with processes.uninterrupted(), processes.hangup_blocked(), open(record.log, "ab", opener=opener) as log:
-            child = subprocess.Popen(
-                [sys.executable, "-P", "-m", "nokv.cli", *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**_child_environment(is_local=self.outside is None), **environment},
-                start_new_session=True,  # Ctrl-C must reach only the parent, which stops them in order
-            )
-            record.pid = child.pid
-            record.identity = processes.identify(child.pid)
-            child.returncode = 0  # we track it by pid and identity, so suppress Popen's "still running" warning
+        os.close(os.open(record.log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, log_mode))
+        start = self._launcher.start if self._launcher is not None and record.role in PLANES else execute
+        with processes.uninterrupted(), processes.hangup_blocked():
+            record.pid = start(arguments, record.log, _child_environment(is_local=self.outside is None) | environment)
+            record.identity = processes.identify(record.pid)
             self.save()
             if self.is_private:
                 keyring.add_entry(*split_address(record.address), record.pid, os.path.join(self.tls_dir, CLIENT))
@@ -673,13 +682,14 @@ class LocalCluster:
         """Start the processes that do not run, role by role, except for those named in `without`."""
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
-        for role in (*START_ORDER, DASHBOARD):
-            stopped = [record for record in self.role(role) if not record.is_running and record.name not in without]
-            names = [record.name for record in stopped if not self.is_run_by_others(record)]
-            for name in names:
-                self.start(name, wait=False)
-            if wait:
-                self.wait_ready(names)
+        with self.launching():
+            for role in (*START_ORDER, DASHBOARD):
+                stopped = [one for one in self.role(role) if not one.is_running and one.name not in without]
+                names = [record.name for record in stopped if not self.is_run_by_others(record)]
+                for name in names:
+                    self.start(name, wait=False)
+                if wait:
+                    self.wait_ready(names)
 
     def is_run_by_others(self, record: ProcessRecord) -> bool:
         """Return True for the store of a joined directory that a service manager, for example, has taken over."""
