@@ -6,7 +6,7 @@ import time
 
 from nokv.env.platform import LINUX
 
-__all__ = ["SystemClock", "elapsed_ns"]
+__all__ = ["SystemClock", "aligned_delay_s", "elapsed_ns"]
 
 _EVEN_ASLEEP = time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC  # on macOS the latter includes sleep
 
@@ -14,6 +14,14 @@ _EVEN_ASLEEP = time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC  # on macO
 def elapsed_ns() -> int:
     """Return a monotonic time that also advances while the machine is suspended."""
     return time.clock_gettime_ns(_EVEN_ASLEEP)
+
+
+def aligned_delay_s(now_s: float, period_s: float) -> float:
+    """Return the delay to the multiple of `period_s` that is nearest to one period from now.
+
+    Periodic work that waits in this way shares its wake-ups, which are the main cost of an idle server.
+    """
+    return (round(now_s / period_s) + 1) * period_s - now_s
 
 
 class SystemClock:

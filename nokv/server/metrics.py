@@ -11,6 +11,7 @@ import contextlib
 import json
 import logging
 import re
+import selectors
 import socket
 import sys
 import threading
@@ -112,12 +113,30 @@ class _Listener(ThreadingTCPServer):
     It is not an `http.server.HTTPServer`, which looks up the name of its own address. That can take half a minute."""
 
     daemon_threads = True
+    timeout = 0  # `handle_request` returns if the client has gone meanwhile.
 
     def __init__(self, listener: socket.socket, handler: type[BaseHTTPRequestHandler]) -> None:
         BaseServer.__init__(self, listener.getsockname(), handler)  # `TCPServer` would create another socket.
         self.socket = listener
         self._open: dict[socket.socket, None] = {}  # an ordered set, oldest first
         self._lock = threading.Lock()
+        self._closing, self._closer = socket.socketpair()
+        self._thread = threading.Thread(target=self._serve, name="nokv-metrics", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        """Accept connections until `close`. Unlike `serve_forever`, this does not wake up to poll."""
+        with selectors.DefaultSelector() as selector:
+            for source in (self.socket, self._closing):
+                selector.register(source, selectors.EVENT_READ)
+            while all(key.fileobj is self.socket for key, _ in selector.select()):
+                self.handle_request()
+
+    def close(self) -> None:
+        self._closer.close()
+        self._thread.join()
+        self._closing.close()
+        self.server_close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         with self._lock:
@@ -199,10 +218,7 @@ class MetricsServer:
         _, bound_port, *_ = listeners[0].getsockname()
         self.address = f"{shown}:{bound_port}"
         self._servers = [_Listener(listener, Handler) for listener in listeners]
-        for server in self._servers:
-            threading.Thread(target=server.serve_forever, name="nokv-metrics", daemon=True).start()
 
     def close(self) -> None:
         for server in self._servers:
-            server.shutdown()  # This waits for the end of `serve_forever`.
-            server.server_close()
+            server.close()

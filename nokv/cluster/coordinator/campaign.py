@@ -19,6 +19,7 @@ from nokv.cluster.metaroot.events import (
     RootEvent,
 )
 from nokv.cluster.metaroot.ports import RootLog
+from nokv.env.clock import aligned_delay_s
 from nokv.env.ports import Clock
 from nokv.errors import (
     NotLeader,
@@ -83,26 +84,23 @@ class Campaign:
         return self.fitness.claimed_reach(now) if self._may_compete(now) else Reach()
 
     # -- appending ----------------------------------------------------------------------------------------------------
-    async def advance(self, now: int, *, id_start: int, ts_start: int) -> bool:
-        """Make the append that the lease needs now, if any. Return True if there was one.
+    def next_step(self, now: int, *, id_start: int, ts_start: int) -> LeaseStep | None:
+        """Return the step that the lease needs now, if any. The caller passes it to `append_step`.
 
         A new era hands out no id below `id_start`, and no timestamp below `ts_start`.
         """
         step = self.lease.decide(now, self._clock.time_ms()) if self._may_compete(now) else None
         if self._hold_back(step, now):
-            return False
+            return None
         if step is not None and step.kind is StepKind.CONFIRM:
             # A confirmation says where the era's ids begin, which must be above every id in the log. The answer to the
             # grant may be ahead of the tail, so wait for the view, and then decide again with its largest id.
             assert self.lease.view is not None
             if self._follower.view.served.revision < self.lease.view.revision:
-                return False
+                return None
             id_start = max(id_start, self._follower.view.largest_id + 1)
             step = self.lease.decide(now, self._clock.time_ms(), id_start=id_start, tso_start=ts_start)
-        if step is None:
-            return False
-        await self._append_lease_step(step)
-        return True
+        return step
 
     def refused(self) -> None:
         """Note that the log has refused an append, which is an answer too."""
@@ -125,8 +123,8 @@ class Campaign:
         )
         return LeaseView.of(appended.state)
 
-    async def _append_lease_step(self, step: LeaseStep) -> None:
-        """Append a step of the lease, and tell the competitor when it was sent and what the log answered.
+    async def append_step(self, step: LeaseStep, others: Sequence[RootEvent] = ()) -> LeaseView:
+        """Append a step of the lease and `others`, and tell the competitor when it was sent and what the log answered.
 
         If appends arrive but their answers are lost, each renewal would keep the competitors waiting, although this
         process could not serve. Retries are therefore conditional on the revision at which the answers stopped, so
@@ -136,13 +134,14 @@ class Campaign:
         expected = step.expected_revision or self._unanswered_revision
         self.lease.sent(step, sent)
         self._unanswered_revision = self._unanswered_revision or self._follower.view.served.revision
-        state = await self.append(step.events, expected_revision=expected)
+        state = await self.append([*step.events, *others], expected_revision=expected)
         self._unanswered_revision = 0
         self.lease.acknowledged(step, sent)
         self.lease.observe(state, self._clock.monotonic_ns())
         if step.kind is not StepKind.RENEW:
             log.info("lease: %s era %d", step.kind.value, step.era)
         self._follower.changed.notify()
+        return state
 
     def _hold_back(self, step: LeaseStep | None, now: int) -> bool:
         """Return True if the step has to wait, so that a coordinator that more stores reach can take the lease.
@@ -174,7 +173,7 @@ class Campaign:
         """Check periodically how many stores reach this coordinator, and log each change of its problems once."""
         logged: str | None = None
         while True:
-            await asyncio.sleep(CHECK_NS / 1e9)
+            await asyncio.sleep(aligned_delay_s(asyncio.get_running_loop().time(), CHECK_NS / 1e9))
             before = self.fitness.reach
             now = self._clock.monotonic_ns()
             if reason := self.fitness.check(now, self._stores.started(), holds_lease=self.is_named_holder()):

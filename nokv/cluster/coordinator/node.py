@@ -42,7 +42,7 @@ from nokv.cluster.coordinator.campaign import Campaign
 from nokv.cluster.coordinator.follower import LogFollower
 from nokv.cluster.coordinator.hold_keeper import HoldKeeper
 from nokv.cluster.coordinator.ids import IdSource
-from nokv.cluster.coordinator.lease import LeaseCompetitor, LeaseTerms, LeaseView
+from nokv.cluster.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.cluster.coordinator.publisher import EventPublisher
 from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.roster import StoreRoster
@@ -252,9 +252,10 @@ class CoordinatorNode:
         """Wait until an update or a request arrives, the lease needs attention, or a window runs low."""
         now = self._clock.monotonic_ns()
         until_lease_step_ns = max(self.lease.wake_at_ns(now) - now, IDLE_NS_MIN)
-        # A new fence is due when half a window is left, so looking eight times in a window is early enough.
-        wait_ns = min(until_lease_step_ns, self.oracle.allocator.window_ms * 1_000_000 // 8)
-        if closed_ns := self.oracle.allocator.closed_for_ns(now):
+        # A new fence is due when half a window is left. After that, looking eight times in a window is early enough.
+        allocator = self.oracle.allocator
+        wait_ns = min(until_lease_step_ns, max(allocator.half_left_in_ns(now), allocator.window_ms * 1_000_000 // 8))
+        if closed_ns := allocator.closed_for_ns(now):
             wait_ns = min(wait_ns, closed_ns + 1_000_000)  # Wake just after the era's first fence is allowed.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_ns / 1e9):  # not wait_for: in 3.11 it may swallow a cancellation
@@ -262,12 +263,17 @@ class CoordinatorNode:
 
     async def _append_next(self, now: int) -> bool:
         """Make at most one append. Return True if there may be more to do immediately."""
-        # 1. The lease comes first, because everything else depends on it.
-        if await self.campaign.advance(now, id_start=self.ids.id_start, ts_start=self.oracle.ts_start):
+        # 1. The lease comes first, because everything else depends on it. A renewal takes the next fence along.
+        era = self.lease.serving(now)
+        step = self.campaign.next_step(now, id_start=self.ids.id_start, ts_start=self.oracle.ts_start)
+        if step is not None:
+            if step.kind is StepKind.RENEW and step.era == era == self.oracle.era:
+                await self._extend_fences(era, now, renewal=step)
+            else:
+                await self.campaign.append_step(step)
             return True
 
         # 2. Otherwise a serving lease holder keeps its windows open, and its number of replicas recorded.
-        era = self.lease.serving(now)
         if not era:
             return False
         if era != self.oracle.era:
@@ -289,10 +295,10 @@ class CoordinatorNode:
         announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
         self.holds.begin_era(announced if self.oracle.is_inherited else HoldTimes(), now)
 
-    async def _extend_fences(self, era: int, now: int) -> bool:
-        """Append the fences and hold times that are due, in one batch. Return False if there are none."""
+    async def _extend_fences(self, era: int, now: int, renewal: LeaseStep | None = None) -> bool:
+        """Append the fences and hold times that are due, together with `renewal`. Return False if there is none."""
         # 1. Decide what is due.
-        tso_fence = self.oracle.allocator.next_fence(now, self._clock.time_ms())
+        tso_fence = self.oracle.allocator.next_fence(now, self._clock.time_ms(), early=renewal is not None)
         id_fence = self.ids.next_fence()
         holds = self.holds.begin_announcement(now, with_fence=tso_fence is not None)
         events: list[RootEvent] = []
@@ -302,11 +308,11 @@ class CoordinatorNode:
             events.append(AllocatorFenced(Allocator.ID, id_fence, era))
         if holds is not None:
             events.append(HoldsAnnounced(era, holds))
-        if not events:
+        if not events and renewal is None:
             return False
 
         # 2. Open the new windows only after the log has them. Otherwise a successor could hand out the same values.
-        state = await self.campaign.append(events)
+        state = await (self.campaign.append(events) if renewal is None else self.campaign.append_step(renewal, events))
         if holds is not None:
             self.holds.announced(holds)
         if tso_fence is not None:

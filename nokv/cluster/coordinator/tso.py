@@ -67,8 +67,15 @@ class TsoAllocator:
         """Ask for no fence that is more than one window from now, because this coordinator is going to stop."""
         self._ends_ns = now_ns + self.window_ms * 1_000_000
 
-    def next_fence(self, now_ns: int, now_ms: int) -> int | None:
-        """Return the fence to append now, or None if more than half the window is left or no timestamps are wanted."""
+    def half_left_in_ns(self, now_ns: int) -> int:
+        """Return the time after which less than half a window is left, which may be negative."""
+        return (physical_ms(self.fence) - self.window_ms // 2 - self._physical(now_ns) + 1) * 1_000_000
+
+    def next_fence(self, now_ns: int, now_ms: int, *, early: bool = False) -> int | None:
+        """Return the fence to append now, or None if no timestamps are wanted.
+
+        It is also None while more than half the window is left, unless it may come `early`.
+        """
         # 1. An idle era needs no further fence, and none may be appended before the predecessor's time has passed.
         if (self.fence and self._unused) or now_ns < self._opens_ns:
             return None
@@ -82,7 +89,7 @@ class TsoAllocator:
         physical = max(self._physical(now_ns), physical_ms(self.last + 1))
         end_ms = physical + self.window_ms if self._ends_ns is None else self._physical(self._ends_ns)
         has_half_left = self.fence > compose(physical + self.window_ms // 2)
-        if has_half_left or self.fence >= compose(end_ms):
+        if (has_half_left and not early) or self.fence >= compose(end_ms):
             return None
         return compose(end_ms)
 

@@ -38,11 +38,12 @@ from nokv.cluster.multiraft.membership.decide import (
     next_peer_id,
     node_of,
 )
-from nokv.cluster.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
+from nokv.cluster.multiraft.membership.driver import MembershipDriver, random_id
 from nokv.cluster.multiraft.membership.leader import needed_changes, promotable, successor
 from nokv.cluster.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.cluster.raft.errors import LogLost
 from nokv.cluster.release import own_release
+from nokv.env.clock import aligned_delay_s
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.pb import root_pb2
 from nokv.rpc.callers import Dial
@@ -192,7 +193,7 @@ class MemberNode:
                 await self._ask(self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time()))
             except NoKVError as error:  # for example, no address of these members is known yet
                 log.debug("the announcement has to wait: %s", error)
-            await asyncio.sleep(ANNOUNCE_S)
+            await asyncio.sleep(self._driver.announcement_pause_s(asyncio.get_running_loop().time()))
 
     def waits_for(self) -> str:
         """Return "" if this member votes and has caught up, and otherwise the reason why not."""
@@ -239,7 +240,7 @@ class MemberNode:
 
     async def _pause(self, seconds: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(aligned_delay_s(asyncio.get_running_loop().time(), seconds)):
                 await self._wakeup.wait()
         self._wakeup.clear()
 

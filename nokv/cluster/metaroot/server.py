@@ -78,7 +78,7 @@ class RootConfig:
     peers: Mapping[int, str] = field(default_factory=dict)
     tick_interval_s: float = 0.05
     election_ticks: int = 10
-    heartbeat_ticks: int = 2
+    heartbeat_ticks: int = 3
     retain_events: int = 100_000  # the number of records that are kept for readers and subscribers
     checkpoint_every: int = 10_000  # in applied Raft entries
     tail_heartbeat_s: float = 0.5
@@ -254,6 +254,8 @@ class RootServer:
             on_fatal=ports.on_fatal,
             lease_clock=ports.clock.monotonic_ns,
             history=LeaderHistory("meta-root", ports.clock.time_ms),
+            rest_ticks=config.heartbeat_ticks,
+            rests_while_awake=True,
         )
         self._transport.attach(self._host, None)
         rng = random.Random(ports.rng.getrandbits(64))

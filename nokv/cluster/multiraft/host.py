@@ -34,6 +34,9 @@ A quiet (hibernating) group costs nothing. It is not ticked, and one store heart
 Raft heartbeats of all such groups (`RaftConfig.quiet_after_ticks`, `liveness.py`). Busy groups share their
 heartbeats too (`renewals.py`).
 
+Waking up costs an idle process more than its ticks do. A host that only has heartbeats to send therefore *rests*: its
+timer passes over the ticks between two heartbeats, and it counts them afterwards (`_count_skipped`).
+
 Everything runs on the scheduler's thread, except the syncs of a slow disk (`syncs.py`). The cycle stays open during
 such a sync. Heartbeats and reads depend on nothing that it writes, so they then bypass the cycles (`_serve_urgent`).
 
@@ -149,6 +152,8 @@ class MultiRaftHost(ReadyLoop):
         fast_tick_s: float = FAST_TICK_S,
         fast_tick_s_max: float = FAST_TICK_S,
         history: LeaderHistory | None = None,
+        rest_ticks: int = 1,
+        rests_while_awake: bool = False,
     ) -> None:
         """Create a host without groups.
 
@@ -162,6 +167,10 @@ class MultiRaftHost(ReadyLoop):
         leadership checks (`checks.pyx`). The interval of `RawNode.fast_tick` is twice the usual time of a commit, but
         between `fast_tick_s` and `fast_tick_s_max`. `grace_of(process)` returns the ticks that a process may be silent
         in addition, because it may only be paused.
+
+        A resting host wakes up once in `rest_ticks`, which must not exceed the interval of its heartbeats. It rests
+        while all groups are quiet. With `rests_while_awake`, it is enough that they hear their leaders. That is only
+        for groups without read leases, because their clocks may then be a few ticks off.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
@@ -184,6 +193,10 @@ class MultiRaftHost(ReadyLoop):
         self._fast_tick_s = fast_tick_s
         self._fast_tick_s_max = fast_tick_s_max
         self._timer: TimerHandle | None = None
+        self._rest_ticks = rest_ticks
+        self._rests_while_awake = rests_while_awake
+        self.after_ticks: Callable[[int], None] = lambda count: None
+        """Is called with the number of ticks that have just been counted, so that the owner needs no timer."""
 
         # Counters for `stats`.
         self.ticks = 0
@@ -209,12 +222,43 @@ class MultiRaftHost(ReadyLoop):
             self._timer.cancel()
             self._timer = None
 
-    def _on_timer(self) -> None:
+    def _on_timer(self, skipped: int = 0, cycles_before: int = 0) -> None:
         if self._stopped:
             return
-        # Missed ticks are not made up after a stall, because that would start needless elections.
-        self._timer = self._scheduler.call_later(self._tick_interval_s, self._on_timer)
-        self._guarded(self.tick)
+        # Missed ticks are not made up after a stall, because that would start needless elections. Nor are skipped ones
+        # if a quiet group has woken up meanwhile, because its clock must not run fast.
+        if not self._rests_while_awake and (self._awake or self.cycles != cycles_before):
+            skipped = 0
+        self._guarded(partial(self._tick_after, skipped))
+        if not self._stopped:
+            # Store heartbeats leave at the multiples of their interval, so a rest of quiet groups ends at one.
+            late_ticks = 0 if self._awake else self.ticks % self._rest_ticks
+            skips = self._rest_ticks - 1 - late_ticks if self._may_rest() else 0
+            delay_s = (1 + skips) * self._tick_interval_s
+            self._timer = self._scheduler.call_later(delay_s, self._on_timer, skips, self.cycles)
+
+    def _may_rest(self) -> bool:
+        if self._rest_ticks == 1 or self.syncs.is_slow or len(self._pacer) or self._liveness.is_overdue():
+            return False
+        if not self._rests_while_awake:
+            return not self._awake
+        states = (group.node.state for group in self._awake.values())
+        return all(state.leader == state.id or (state.leader and state.election_elapsed <= 1) for state in states)
+
+    def _tick_after(self, skipped: int) -> None:
+        if skipped:
+            self._count_skipped(skipped)
+        self.tick()
+        self.after_ticks(1 + skipped)
+
+    def _count_skipped(self, count: int) -> None:
+        """Count the ticks of a rest. A message that has arrived during it counts as having come after them."""
+        self.ticks += count
+        self._liveness.skip(count)
+        due = {number: one for number, one in self._awake.items() if one.leads or one.node.state.election_elapsed}
+        self.group_ticks += count * len(due)
+        for _ in range(count):
+            self._tick_groups(due)
 
     def tick(self) -> None:
         """Advance the Raft clock of every group that is awake by one tick."""

@@ -231,6 +231,9 @@ class StoreLiveness:
         self, link: _Link, ours: list[int], theirs: Sequence[int], agreed: list[int], *, leads: bool
     ) -> list[int]:
         """Note in `agreed` which buckets match now, and return the groups of those that have long differed."""
+        if ours == list(theirs):
+            agreed[:] = [self.now] * BUCKETS
+            return []
         stale: set[int] = set()
         for bucket in range(BUCKETS):
             if ours[bucket] == theirs[bucket]:
@@ -248,6 +251,20 @@ class StoreLiveness:
     def _owes_heartbeat(self, link: _Link) -> bool:
         """Return True if the other process recently reported quiet groups, and so must learn that this one has none."""
         return self.now - link.covered_groups_at <= self.silent_ticks
+
+    def is_overdue(self) -> bool:
+        """Return True if a process has missed a heartbeat, and has not been reported as silent yet."""
+        links = (link for link in self._links.values() if link.groups and not link.silent)
+        return any(self.now - link.heard > self.store_heartbeat_ticks + 1 for link in links)
+
+    def skip(self, ticks: int) -> None:
+        """Advance the time without any action. What was heard since the last tick counts as heard after these."""
+        before, self.now = self.now, self.now + ticks
+        for link in self._links.values():
+            if link.heard == before:
+                link.heard = self.now
+                for agreed in (link.agreed_leading, link.agreed_following):
+                    agreed[:] = [self.now if tick == before else tick for tick in agreed]
 
     def tick(self, grace_ticks: Callable[[int], int] = lambda process: 0) -> Verdict:
         """Advance the time. A process may be silent for `grace_ticks(process)` more than `silent_ticks`."""

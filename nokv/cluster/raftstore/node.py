@@ -338,6 +338,7 @@ class StoreNode:
         pause_ticks = round(options.pause_ms / 1000 / config.tick_interval_s)
         pause_ticks = min(pause_ticks, PAUSE_TIMEOUTS_MAX * options.election_ticks)
         grace_ticks = max(0, pause_ticks - options.election_ticks)
+        store_heartbeat_ticks = max(options.heartbeat_ticks, options.election_ticks // 3)
         make_host = partial(
             MultiRaftHost,
             storage.raftlog,
@@ -347,7 +348,8 @@ class StoreNode:
             on_fatal=self._on_fatal,
             syncs=LogSyncs(partial(self._tasks.background, pool=ThreadPool.SYNCS), self._ports.sync_clock),
             silent_ticks=options.election_ticks,
-            store_heartbeat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
+            store_heartbeat_ticks=store_heartbeat_ticks,
+            rest_ticks=store_heartbeat_ticks,
             lease_clock=self._ports.lease_clock,
             grace_of=lambda store_id: grace_ticks if transport.is_connected(store_id) else 0,
             shared_checks=True,
@@ -369,7 +371,7 @@ class StoreNode:
         storage.other_stores.learn_addresses(config.store_addresses)
         if config.coordinators and list(config.coordinators) != storage.meta.coordinators():
             storage.meta.save_coordinators(config.coordinators)
-        self._upkeep = Upkeep(self.store, self._tasks, config.tick_interval_s)
+        self._upkeep = Upkeep(self.store, self._tasks)
 
     def _connect(self, mode: str) -> None:
         """Create the parts that talk to the coordinators and to other stores."""

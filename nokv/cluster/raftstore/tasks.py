@@ -13,16 +13,22 @@ from typing import Any, TypeVar, cast
 
 from nokv.cluster.raftstore.runtime import ThreadPool
 from nokv.env import Clock
+from nokv.env.clock import aligned_delay_s
 from nokv.errors import DeadlineExceeded, InvariantError
 from nokv.server.cold_reads import ColdReads
 
-__all__ = ["StoreTasks", "outcome_of", "wait_until"]
+__all__ = ["StoreTasks", "next_period", "outcome_of", "wait_until"]
 
 POLL_S = 0.005
 CLIENT_THREADS = 8
 """The threads of `ThreadPool.CLIENTS`. Every other pool has one, and does its work in order."""
 
 T = TypeVar("T")
+
+
+async def next_period(period_s: float) -> None:
+    """Sleep for about one period, and wake up together with the other periodic work."""
+    await asyncio.sleep(aligned_delay_s(asyncio.get_running_loop().time(), period_s))
 
 
 async def wait_until(clock: Clock, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None:

@@ -26,11 +26,12 @@ UPKEEP_IDLE_TICKS = 20 * UPKEEP_TICKS
 
 
 class Upkeep:
-    def __init__(self, store: RegionStore, tasks: StoreTasks, tick_s: float) -> None:
+    def __init__(self, store: RegionStore, tasks: StoreTasks) -> None:
         self._store = store
         self._storage = store.storage
         self._tasks = tasks
-        self._tick_s = tick_s
+        self._due_ticks = 0
+        self._ticked = asyncio.Event()
         self._flushing: asyncio.Task[None] | None = None
         self._stopped = False
         loop = asyncio.get_running_loop()
@@ -42,9 +43,13 @@ class Upkeep:
 
     async def run(self, stale_peers: StalePeerChecker, cleaner: OutdatedCleaner) -> None:
         """Tick forever. This awaits nothing but the next tick, as all deadlines and log truncations depend on it."""
+        self._store.host.after_ticks = self._note_ticks
         checked_saves = -1
         for ticks in itertools.count(1):
-            await asyncio.sleep(self._tick_s)
+            if not self._due_ticks:
+                self._ticked.clear()
+                await self._ticked.wait()
+            self._due_ticks -= 1
             is_upkeep = ticks % UPKEEP_TICKS == 0
             try:
                 self._store.tick()
@@ -57,6 +62,10 @@ class Upkeep:
                 self._shorten_logs()
             stale_peers.tick()
             cleaner.tick()
+
+    def _note_ticks(self, count: int) -> None:
+        self._due_ticks += count
+        self._ticked.set()
 
     def _shorten_logs(self) -> None:
         """Truncate the logs, and start a flush if they are still too long because their entries are not flushed."""

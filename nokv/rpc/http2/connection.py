@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 from nokv._ext.rpc.http2 import ConnectionBase
+from nokv.env.clock import aligned_delay_s
 from nokv.rpc.http2.core import PREFACE, Core
 from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
 
@@ -199,8 +200,11 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
         # 3. Check again while anything is outstanding.
         if ping_s is not None or self.full or has_unacknowledged_data(self._socket):
-            self._checking = self._loop.call_later(CHECK_S, self._check)
+            self._check_later()
             self.flush()
+
+    def _check_later(self) -> None:
+        self._checking = self._loop.call_later(aligned_delay_s(self._loop.time(), CHECK_S), self._check)
 
     def _give_up(self, why: str) -> None:
         self.core.lost(f"the connection broke: {why}")
@@ -228,7 +232,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
     def _schedule_after_write(self) -> None:
         """Start the checks of the peer, and plan the next burst of a very large message."""
         if self._checking is None:
-            self._checking = self._loop.call_later(CHECK_S, self._check)
+            self._check_later()
         if self.core.throttled and not self._burst_planned:
             self._burst_planned = True
             self._loop.call_soon(self._next_burst)

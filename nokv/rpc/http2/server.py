@@ -266,7 +266,8 @@ class Server:
     ) -> None:
         """Attach the socket to the event loop, and complete its TLS handshake if there is a `context`."""
         loop = asyncio.get_running_loop()
-        loop.call_later(HANDSHAKE_S, self._close_if_silent, conn)
+        timer = loop.call_later(HANDSHAKE_S, self._close_if_silent, conn)
+        conn.gone.add_done_callback(lambda _: timer.cancel())
         if context is None:
             await loop.connect_accepted_socket(lambda: conn, accepted_socket)
         else:

@@ -209,6 +209,10 @@ class MembershipDriver:
         self._remind_at_s = now_s + REMIND_S
         return sorted(set(others) - self._informed)
 
+    def announcement_pause_s(self, now_s: float) -> float:
+        """Return how long `uninformed` need not be called."""
+        return max(ANNOUNCE_S, self._remind_at_s - now_s + 0.001)  # A timer may end a little early.
+
     def _store(self, known: Incarnations) -> None:
         write_incarnations(self._workdir, known, self._files)
         self._known = known

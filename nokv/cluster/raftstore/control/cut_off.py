@@ -19,6 +19,7 @@ from nokv.cluster.raftstore.replica.leadership import hand_over
 from nokv.cluster.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.runtime import Runtime
+from nokv.cluster.raftstore.tasks import next_period
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import NoKVError
 
@@ -75,7 +76,8 @@ class CutOffLeaders:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(self._interval_s / CHECKS_PER_HEARTBEAT)
+                checks = CHECKS_PER_HEARTBEAT if self._router.leaders.led() else 1  # Only a leader has to act.
+                await next_period(self._interval_s / checks)
                 await self._check()
         finally:
             self._forget_questions()

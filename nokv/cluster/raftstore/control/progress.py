@@ -20,6 +20,7 @@ from nokv.cluster.raftstore.data.sizes import region_size
 from nokv.cluster.raftstore.hosting.catching_up import CatchingUp
 from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.storage import Storage
+from nokv.cluster.raftstore.tasks import next_period
 from nokv.cluster.raftstore.topology.snapshots import RegionSnapshots
 from nokv.errors import NoKVError
 from nokv.rpc.region import Region
@@ -62,7 +63,7 @@ class CatchUpMonitor:
         snapshots, now_ns = self._snapshots, self._now_ns
         start = _Start(now_ns(), snapshots.installed_bytes)
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
             is_behind = self._is_behind()
             owed_bytes = await self._owed_bytes() if is_behind else 0
             self.progress = self._measure(start, owed_bytes) if owed_bytes else CatchUpProgress()

@@ -9,7 +9,6 @@ A replica is *lost* if it may have forgotten votes or entries. The *truth* is th
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +24,7 @@ from nokv.cluster.raftstore.options import SizeLimits
 from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.plans.rebuild import LostReplica, RebuildStep, is_missed, next_step, split_off
 from nokv.cluster.raftstore.storage import Storage
+from nokv.cluster.raftstore.tasks import next_period
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
 from nokv.rpc.region import Peer, PeerRole, Region
 
@@ -60,7 +60,7 @@ class ReplicaRebuilder:
         """Run forever, once the meta-root has registered the store."""
         await self._heartbeats.registered.wait()
         while True:
-            await asyncio.sleep(PAUSE_S)
+            await next_period(PAUSE_S if self._storage.lost else 2 * PAUSE_S)
             try:
                 await self._step_all()
             except Exception:  # the replica is still reported as lost, and the next round tries again

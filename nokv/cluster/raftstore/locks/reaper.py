@@ -5,7 +5,6 @@ Beside locks, the family `lock` holds *outcomes*, the records that tell how a tr
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
@@ -15,6 +14,7 @@ from nokv.cluster.mvcc.locks import Lock, LockedKeys, decode_lock, is_lock, lock
 from nokv.cluster.mvcc.view import FAMILY_LOCK, Pair
 from nokv.cluster.raftstore.hosting.leaders import Leaders
 from nokv.cluster.raftstore.replica.applier import Applier
+from nokv.cluster.raftstore.tasks import next_period
 from nokv.errors import NoKVError
 
 __all__ = ["FinishLock", "LockReaper"]
@@ -52,7 +52,7 @@ class LockReaper:
     async def run(self) -> None:
         """Run forever, and check the regions once in CHECK_S."""
         for check in count(1):
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
             cursors, self._cursors = self._cursors, {}
             if not self._locked and check % RANGE_CHECKS != 0:
                 continue

@@ -30,7 +30,7 @@ from nokv.cluster.raftstore.options import SizeLimits
 from nokv.cluster.raftstore.plans.catch_up import CatchUps, Copy, CopyState
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.runtime import Runtime
-from nokv.cluster.raftstore.tasks import StoreTasks
+from nokv.cluster.raftstore.tasks import StoreTasks, next_period
 from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.engine.db import DB
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
@@ -140,7 +140,7 @@ class Splitter:
                 self.catch_ups.division_failed(copy, self.runtime.now_ns(), may_retry=True)
                 if copy.cannot_be_divided:
                     logger.warning("region %d is replicated in one piece: %s", copy.region_id, error)
-                await asyncio.sleep(CHECK_S)
+                await next_period(CHECK_S)
                 continue
             if is_small:
                 self.catch_ups.divided(copy)
@@ -151,7 +151,7 @@ class Splitter:
     async def split_large(self) -> None:
         """Run forever, and halve the regions that are too large to serve, one at a time."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
             above_bytes = self.size_limits().split_bytes
             for peer in self.router.leaders.led():
                 if 0 < above_bytes < self.sizes.of(peer.region_id).used_bytes and self._may_split(peer):
@@ -182,7 +182,7 @@ class Splitter:
         """Run forever, and split the regions with more than `above_ops` operations per second, one at a time."""
         checks: dict[int, int] = {}  # busy region -> the number of consecutive checks that found it busy
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
             checks = {region_id: checks.get(region_id, 0) + 1 for region_id in self.loads.busy(above_ops)}
             for region_id in [region_id for region_id, seen in checks.items() if seen >= BUSY_CHECKS]:
                 peer = self.router.find(region_id)

@@ -119,6 +119,8 @@ class Node:
             on_fatal=self._fatal,
             on_unknown_group=self._unknown,
             shared_checks=cluster.shared_checks,
+            rest_ticks=cluster.rest_ticks,
+            rests_while_awake=not cluster.quiet_after_ticks,
         )
         endpoint.attach(self.host, self)
         self.host.start()
@@ -168,7 +170,9 @@ class HostCluster:
         quiet_after_ticks: int = 0,
         thrifty: bool = False,
         shared_checks: bool = False,
+        rest_ticks: int = 1,
     ) -> None:
+        self.rest_ticks = rest_ticks
         self.shared_checks = shared_checks
         self.thrifty = thrifty
         self.seed = seed
