@@ -40,13 +40,14 @@ def first_start(
         init(workdir, store_id=store, region_id=1, peer_id=peer)
 
     # 2. Start the processes, role by role.
-    for role in START_ORDER:
-        names = [record.name for record in cluster.role(role)]
-        if names:
-            say(f"starting {', '.join(names)}")
-        for name in names:
-            cluster.start(name, wait=False)
-        cluster.wait_ready(names)
+    with cluster.launching():
+        for role in START_ORDER:
+            names = [record.name for record in cluster.role(role)]
+            if names:
+                say(f"starting {', '.join(names)}")
+            for name in names:
+                cluster.start(name, wait=False)
+            cluster.wait_ready(names)
     admin = connect_admin(tls=load_tls(cluster.client_tls_dir), wait_s=60.0, poll_s=0.05)
     admin.run(_replicate, cluster, members, say)
 

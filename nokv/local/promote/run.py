@@ -197,7 +197,8 @@ class MigrationRun:
                 async with self._pin:
                     with self._naming_the_way_back():
                         self._record_goal()
-                        await self._start()
+                        with self.running.launching():
+                            await self._start()
                         yield
             except BaseException as error:
                 with uninterrupted():

@@ -402,8 +402,7 @@ def _start_new(local: LocalCluster, members: list[tuple[int, int]], etcd: int, *
     with local.locked():
         try:
             local.add_etcd(etcd)
-            with local.launching():
-                first_start(local, members, seeded=seeded, say=note)
+            first_start(local, members, seeded=seeded, say=note)
         except Exception:
             with uninterrupted():
                 local.stop_all()
