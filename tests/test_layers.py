@@ -105,7 +105,6 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/versions.py",
         "nokv/client/wait_clock.py",
         "nokv/client/watch.py",
-        "nokv/cluster/clients/blocking.py",
         "nokv/cluster/clients/coordinator.py",
         "nokv/cluster/clients/dating.py",
         "nokv/cluster/clients/reachability.py",

@@ -95,7 +95,7 @@ def of_planes(before: Json, now: Json) -> Iterator[Event]:
 
 def of_regions(before: list[Row], now: list[Row]) -> Iterator[Event]:
     """Yield one event for each store that became the leader of regions, however many they are."""
-    if before is now:  # `RegionTable` replaces the list whenever a row changes.
+    if before is now:  # The list is replaced whenever a row changes.
         return
     leaders = {row.route.id: row.leader for row in before}
     moved: dict[int, list[int]] = defaultdict(list)  # the ids of the regions by their new leader, or under 0

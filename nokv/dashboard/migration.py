@@ -7,7 +7,8 @@ A new replica is first "waiting", then "copying" as a learner, and at last it "v
 from __future__ import annotations
 
 from nokv.admin.promotion.status import status
-from nokv.dashboard.responses import Json, Route
+from nokv.dashboard.regions import Route, Row
+from nokv.dashboard.responses import Json
 from nokv.errors import NoKVError
 
 __all__ = ["Migration"]
@@ -22,15 +23,16 @@ class Migration:
 
     def __init__(self, workdir: str | None) -> None:
         self._workdir = workdir
-        self._routes: list[Route] = []  # those of the previous call
+        self._rows: list[Row] = []  # those of the previous call
         self._copying: set[tuple[int, int]] = set()  # (region, store) of each learner
         self._voting: dict[tuple[int, int], int] = {}  # (region, store) -> the time at which it got its vote
         self._running_ms = -LINGER_MS  # the last time at which a migration was seen running
 
-    def progress(self, routes: list[Route], now_ms: int) -> Json | None:
+    def progress(self, rows: list[Row], now_ms: int) -> Json | None:
         """Return the data for the progress bar, or None if there is nothing to show."""
-        if routes is not self._routes:  # the list is replaced when new routes arrive
-            self._follow(routes, now_ms)
+        if rows is not self._rows:  # the list is replaced when a row changes
+            self._follow([row.route for row in rows], now_ms)
+            self._rows = rows
         self._voting = {key: since for key, since in self._voting.items() if now_ms - since < LINGER_MS}
         promotion, waiting = self._promotion()
         # A later state replaces an earlier one, because the cluster knows better than the directory's checkpoint.
@@ -51,12 +53,11 @@ class Migration:
 
     def _follow(self, routes: list[Route], now_ms: int) -> None:
         """Record the learners, and the voters that known regions have gained since the previous routes."""
-        before = {route.id: route.voters for route in self._routes}
+        before = {row.route.id: row.route.voters for row in self._rows}
         for route in routes:
             known = before.get(route.id, route.voters)  # the voters of a new region do not count as gained
             self._voting.update(((route.id, store), now_ms) for store in route.voters if store not in known)
         self._copying = {(route.id, store) for route in routes for store in route.learners}
-        self._routes = routes
 
     def _promotion(self) -> tuple[Json, list[tuple[int, int]]]:
         """Return the directory's mode and hint, and the replicas that its `nokv migrate expand` has yet to add."""

@@ -1,6 +1,6 @@
 """All data of the page: the cluster's current state, the timeline of events, and the samples for the charts.
 
-    processes --client.py--> Responses --Model.update--> Snapshot, events, samples --Model.frame--> a page
+    status --client.py--> Responses --Model.update--> Snapshot, events, samples --Model.frame--> a page
 
 Each open page has a `Cursor`, and a frame contains only what is new to that page. A slow page gets fewer frames, so
 nothing queues up for it. The model keeps a snapshot for each recent event, which lets a page go back in time. It is
@@ -17,12 +17,11 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple
 
-from nokv.api.hints import NO_TARGET, Target
 from nokv.dashboard import events
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import Migration
-from nokv.dashboard.planes import planes
-from nokv.dashboard.regions import RegionTable, Row, changes
+from nokv.dashboard.planes import StoreTotals, planes
+from nokv.dashboard.regions import Row, changes
 from nokv.dashboard.responses import Json, Responses
 from nokv.dashboard.samples import Sampler
 from nokv.errors import NotFound
@@ -33,8 +32,6 @@ __all__ = ["Cursor", "Model"]
 EVENTS_MAX = 10_000
 SNAPSHOTS_MAX = 300
 LOG_SHOWN = 3  # the number of the rooted log's newest events that the picture lists
-LOADING_MS_MAX = 3_000
-"""Maximum time to wait for the first responses before the cluster's health is assessed."""
 
 
 class Snapshot(NamedTuple):
@@ -56,17 +53,14 @@ class Cursor:
 class Model:
     """Turns the responses into snapshots, events and samples, and gives each page its frames."""
 
-    def __init__(
-        self, responses: Responses, now_ms: int, workdir: str | None = None, target: Target = NO_TARGET
-    ) -> None:
-        """`workdir` is a directory whose promotion is shown. `target` names the cluster in suggested commands."""
+    def __init__(self, responses: Responses, sampler: Sampler, now_ms: int, workdir: str | None = None) -> None:
+        """`workdir` is a directory whose promotion is shown."""
         self.responses = responses
         self.events: deque[Json] = deque(maxlen=EVENTS_MAX)
         self.backups: Json | None = None
-        self._target = target
-        self._began_ms = now_ms
-        self._regions = RegionTable()
-        self._sampler = Sampler()
+        self.began_ms = now_ms
+        self._totals = StoreTotals([])
+        self._sampler = sampler
         self._migration = Migration(workdir)
         self._log: deque[Json] = deque(maxlen=LOG_SHOWN)
         self._snapshots: dict[int, Snapshot] = {}  # by event id, oldest first
@@ -75,19 +69,19 @@ class Model:
     def update(self, now_ms: int, drill: DrillReport | None = None) -> None:
         """Process the responses that arrived since the last call. `drill` is the report of the latest drill."""
         responses, before = self.responses, self._now
-        if before is None and self._loading() and abs(now_ms - self._began_ms) < LOADING_MS_MAX:
+        if responses.reading is None and responses.failure is None:
             return
 
         # 1. Take a new snapshot.
-        self._regions.update(responses, now_ms)
-        self._sampler.update(responses.of("store"), now_ms)
-        picture = planes(responses, self._regions, now_ms, self._target)
+        if self._totals.rows is not responses.rows:
+            self._totals = StoreTotals(responses.rows)
+        picture = planes(responses, self._totals, now_ms)
         picture |= {
-            "migration": self._migration.progress(responses.routes, now_ms),
+            "migration": self._migration.progress(responses.rows, now_ms),
             "drill": drill,
             "backups": self.backups,
         }
-        self._now = Snapshot(picture, self._regions.rows)
+        self._now = Snapshot(picture, responses.rows)
 
         # 2. Add the new events of the rooted log to the timeline.
         logged, responses.root_events = responses.root_events, []
@@ -103,16 +97,11 @@ class Model:
             for entry in (*events.of_planes(before.picture, picture), *events.of_regions(before.rows, self._now.rows)):
                 self.note(entry, now_ms)
 
-    def _loading(self) -> bool:
-        """Return True while a process has not been asked yet, or the routes have not arrived."""
-        states = {process.state for process in self.responses.processes.values()}
-        return "unknown" in states or ("up" in states and not self.responses.routes_ms)
-
     def note(self, entry: Event, time_ms: int, revision: int = 0) -> None:
         """Add an event to the timeline. `revision` is its position in the rooted log, if it has one."""
         number = self.events[-1]["id"] + 1 if self.events else 1
         self.events.append({"id": number, "time_ms": time_ms, "revision": revision, **entry._asdict()})
-        if self._now is not None and time_ms >= self._began_ms:  # The dashboard has not seen an earlier state.
+        if self._now is not None and time_ms >= self.began_ms:  # The dashboard has not seen an earlier state.
             self._snapshots[number] = self._now
             if len(self._snapshots) > SNAPSHOTS_MAX:
                 del self._snapshots[next(iter(self._snapshots))]

@@ -1,23 +1,38 @@
-"""The latest response of each process of a cluster. `client.py` writes them and `model.py` reads them. Pure."""
+"""What the dashboard has last heard from each process. `client.py` writes it, and `model.py` reads it. Pure.
+
+Everything here comes from a `Reading`, which is one result of `nokv status`, except for the stores' counters. Unlike
+the status, the dashboard remembers what a process has said before it fell silent.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from nokv.admin.maintenance.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
-from nokv.admin.maintenance.probes import Probes
+from nokv.admin.maintenance.facts import Facts
+from nokv.dashboard.regions import Row, rows_of
+from nokv.errors import NoKVError
+from nokv.local.reports import ClusterStatus
 
-__all__ = ["Json", "Process", "Responses", "Route"]
+__all__ = ["Json", "Process", "Reading", "Responses"]
 
 Json = dict[str, Any]
+
+
+class Reading(NamedTuple):
+    """The status of the cluster, and the facts from which it was judged."""
+
+    status: ClusterStatus
+    facts: Facts
+    is_disrupted: bool
+    """True if some requests fail now."""
 
 
 @dataclass(slots=True)
 class Process:
     """One server, and the outcome of the latest request for its status."""
 
-    role: str  # meta-root, coordinator, store
     id: int  # 0 for a coordinator
     address: str
     name: str
@@ -26,87 +41,83 @@ class Process:
     answered_ms: int = 0
     error: str = ""
     """The reason why the latest request failed, or "" if it succeeded."""
-    timed_out: bool = False
-    """True if `error` is only a timeout."""
-    leads: frozenset[int] = frozenset()
-    """The regions that a store says it leads."""
     view_ms: int = 0
     """For a coordinator, the time at which its view last applied an event of the rooted log."""
 
     @property
     def state(self) -> str:
-        """The state: "unknown" until the first request has ended, and then "up" or "silent"."""
-        if self.error:
-            return "silent"
-        return "unknown" if self.answer is None else "up"
+        return "silent" if self.error else "up"
 
-
-class Route(NamedTuple):
-    """A region from a coordinator's view. Its keys are formatted as text, and its replicas are given as store ids."""
-
-    id: int
-    start: str
-    end: str
-    voters: tuple[int, ...]
-    learners: tuple[int, ...]
-    used_bytes: int
-    operations_per_s: int
+    def hear(self, address: str, answer: Any, error: str, now_ms: int) -> None:
+        self.address, self.error = address, error
+        if not error:
+            self.answer, self.answered_ms = answer, now_ms
 
 
 @dataclass(slots=True)
 class Responses:
-    """Everything that the dashboard has last heard from the cluster."""
+    """The latest reading, and the processes and regions in it."""
 
-    processes: dict[tuple[str, int | str], Process] = field(default_factory=dict)
-    """Keyed by role and id. A coordinator has no id, so its address is used."""
-    routes: list[Route] = field(default_factory=list)
-    """In key order. The list is replaced, never modified."""
+    reading: Reading | None = None
+    failure: NoKVError | None = None
+    """The error of the latest attempt if no process has answered it. `reading` is older then."""
+    meta_roots: list[Process] = field(default_factory=list)
+    coordinators: list[Process] = field(default_factory=list)
+    stores: list[Process] = field(default_factory=list)
+    rows: list[Row] = field(default_factory=list)
+    """In key order. The list is replaced on any change, and shares its unchanged rows with the previous one."""
     routes_ms: int = 0
     """The time at which a coordinator last gave the routes, or 0."""
-    coverage: list[str] = field(default_factory=list)
-    """The places where the routes do not cover every key exactly once."""
-    store_views: dict[int, Any] = field(default_factory=dict)
-    """The coordinator's view of each store, from its heartbeats."""
+    counters: dict[int, Any] = field(default_factory=dict)
+    """The latest counters of each store. They are kept when it stops answering."""
     root_events: list[Json] = field(default_factory=list)
-    """Events of the rooted log that the model has not processed yet."""
-    stopped: frozenset[str] = frozenset()
-    """For a local cluster, the names of the processes that are not running."""
-    probes: Probes = field(default_factory=Probes)
-    """The failures of the latest attempt to take a timestamp and to read."""
+    """Events of the rooted log that the model has not processed yet. The reading already shows their effects."""
 
-    def of(self, role: str) -> list[Process]:
-        """Return the processes with this role, ordered by id and name."""
-        members = (process for process in self.processes.values() if process.role == role)
-        return sorted(members, key=lambda process: (process.id, process.name))
+    @property
+    def processes(self) -> list[Process]:
+        return [*self.meta_roots, *self.coordinators, *self.stores]
 
-    def answering(self, role: str) -> list[Process]:
-        """Return the processes with this role whose latest request has succeeded."""
-        return [process for process in self.of(role) if process.state == "up"]
+    def take(self, reading: Reading, family_names: Mapping[int, str], now_ms: int) -> None:
+        """Replace the processes and regions with those of a new reading."""
+        self.reading, self.failure = reading, None
+        facts = reading.facts
 
-    def sends_heartbeats(self, store: Process) -> bool:
-        """Return True if a store does not answer, but has sent a recent heartbeat well after its last answer."""
-        view = self.store_views.get(store.id)
-        if not store.error or view is None or not view.HasField("silent_ms"):
-            return False
-        silent_ms: int = view.silent_ms
-        heartbeat_ms = self.routes_ms - silent_ms  # the view was fetched together with the routes
-        return silent_ms < HEARTBEAT_DUE_MS and heartbeat_ms - store.answered_ms > HEARTBEAT_DUE_MS
+        roots = {root.id: root for root in self.meta_roots}
+        self.meta_roots = []
+        for root in facts.meta_roots:
+            process = roots.get(root.node_id) or Process(root.node_id, root.address, f"meta-root-{root.node_id}")
+            process.hear(root.address, root.answer, root.error, now_ms)
+            self.meta_roots.append(process)
 
-    def coordinator_facts(self) -> list[CoordinatorFacts]:
-        """Return the coordinators in the form that `nokv cluster status` judges."""
-        return [
-            coordinator_facts(process.address, process.answer)
-            if process.state == "up"
-            else CoordinatorFacts(process.address, process.error)
-            for process in self.of("coordinator")
-        ]
+        stores = {store.id: store for store in self.stores}
+        self.stores = []
+        for store in facts.members():
+            process = stores.get(store.store_id) or Process(store.store_id, store.address, f"store-{store.store_id}")
+            process.hear(store.address, store.answer, store.error, now_ms)
+            self.stores.append(process)
+        self.counters = {store.id: self.counters[store.id] for store in self.stores if store.id in self.counters}
 
-    def root_leader(self) -> Process | None:
-        """Return the meta-root that claims to lead. If two do, the one with the higher term is right."""
-        claiming = [process for process in self.answering("meta-root") if process.answer.leader_id == process.id]
-        return max(claiming, key=lambda process: process.answer.term, default=None)
+        self._take_coordinators(reading, now_ms)
+        self.rows = rows_of(reading.status.get("regions", []), facts, family_names, self.rows)
 
-    def lease_holder(self) -> Process | None:
-        """Return the coordinator that claims the lease. If two do, the one with the later era is right."""
-        claiming = [process for process in self.answering("coordinator") if process.answer.lease_holder]
-        return max(claiming, key=lambda process: process.answer.lease.era, default=None)
+    def _take_coordinators(self, reading: Reading, now_ms: int) -> None:
+        """A coordinator has no number. It is named by its own answer, or else by its folder or its address."""
+        listed = {process["address"]: process["name"] for process in reading.status.get("processes", ())}
+        known = {coordinator.address: coordinator for coordinator in self.coordinators}
+        self.coordinators = []
+        for one in reading.facts.coordinators:
+            process = known.get(one.address) or Process(0, one.address, listed.get(one.address, one.address))
+            if not one.error:
+                process.name, self.routes_ms = one.answer.coordinator_id, now_ms
+                if process.answer is None or one.answer.view.served != process.answer.view.served:
+                    process.view_ms = now_ms
+            process.hear(one.address, one.answer, one.error, now_ms)
+            self.coordinators.append(process)
+        self.coordinators.sort(key=lambda process: process.name)
+
+    def fail(self, error: NoKVError) -> None:
+        """Record that the status has failed, because no process that it knows of has answered."""
+        self.failure = error
+        for process in self.processes:
+            process.error = str(error)
+        self.rows = [row if row.health == "unknown" else row._replace(leader=0, health="unknown") for row in self.rows]

@@ -1,6 +1,6 @@
 """The dashboard's server: runs the watcher, the model and the HTTP service on one event loop.
 
-The *watcher* polls the cluster's processes, and the *model* turns their responses into the data of the page.
+The *watcher* repeats the cluster's status, and the *model* turns it into the data of the page.
 """
 
 from __future__ import annotations
@@ -9,18 +9,19 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import uvicorn
 
+from nokv.admin.core.system import connect_admin
 from nokv.api.hints import Target
 from nokv.backup.catalog import newest
+from nokv.cluster.keyspace import PLAIN, Keyspace
 from nokv.dashboard.client import Watcher
 from nokv.dashboard.drills import DrillRunner
 from nokv.dashboard.model import Model
-from nokv.dashboard.responses import Responses
 from nokv.dashboard.service import DashboardService
 from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
@@ -45,6 +46,8 @@ class DashboardConfig:
     address: str
     """The listening address. Port 0 selects a free port."""
     tokens: list[Token]
+    read_key: Callable[[str, str | None], bytes] = lambda text, _family: text.encode()
+    """Returns the key that a word of the commands stands for, in a family or else among the plain keys."""
     coordinators: Sequence[str] = ()
     cluster: LocalCluster | None = None
     """A local cluster. Its processes are polled even while no coordinator answers."""
@@ -68,9 +71,11 @@ class DashboardServer:
     def __init__(self, config: DashboardConfig) -> None:
         self.url = ""
         self.failed = asyncio.Event()
-        self.model = Model(Responses(), _now_ms(), config.workdir, _target(config))
+        for address in config.coordinators:
+            split_address(address, "--db")  # raises UsageError unless it is host:port
+        self.watcher = Watcher(connect_admin(config.coordinators, config.tls), config.cluster, _target(config))
+        self.model = Model(self.watcher.responses, self.watcher.sampler, _now_ms(), config.workdir)
         self._config = config
-        self._watcher = _watcher(config, self.model.responses)
         self._drills: DrillRunner | None = None
         if config.drills:
             if config.cluster is None:
@@ -78,7 +83,7 @@ class DashboardServer:
             self._drills = DrillRunner(config.cluster.directory, lambda event: self.model.note(event, _now_ms()))
         own_host, _port = split_address(config.address)
         hosts = (*LOOPBACK_NAMES, own_host, *config.hosts)
-        self._service = DashboardService(self.model, config.tokens, hosts, self._drills)
+        self._service = DashboardService(self.model, config.tokens, hosts, self._drills, self._raw_key)
         self._http = _HttpServer(_http_config(self._service, config.https))
         self._loops: list[asyncio.Task[None]] = []  # the endless tasks, which `stop` cancels
         self._serving: list[asyncio.Task[None]] = []  # the HTTP server's task, which ends by itself when asked
@@ -94,7 +99,7 @@ class DashboardServer:
         _, port, *_ = listeners[0].getsockname()  # the chosen port, if the address has port 0
         self.url = f"{scheme}://{host}:{port}"
 
-        self._loops = [asyncio.create_task(self._watcher.run()), asyncio.create_task(self._update())]
+        self._loops = [asyncio.create_task(self.watcher.run(self._publish)), asyncio.create_task(self._update())]
         if self._config.backups:
             self._loops.append(asyncio.create_task(self._watch_backups(self._config.backups)))
         self._serving = [asyncio.create_task(self._http.serve(listeners))]
@@ -117,19 +122,21 @@ class DashboardServer:
 
     async def _update(self) -> None:
         while True:
-            self._find_stopped()
-            self.model.update(_now_ms(), self._drills.report() if self._drills is not None else None)
-            self._service.publish()
+            self._publish()
             await asyncio.sleep(UPDATE_S)
 
-    def _find_stopped(self) -> None:
-        """Tell dead processes of a local cluster from those that are only paused or partitioned."""
-        responses, cluster = self.model.responses, self._config.cluster
-        responses.stopped = frozenset()
-        if cluster is not None and any(one.error for one in responses.processes.values()):
-            with contextlib.suppress(NoKVError, OSError):  # without its description, no restart is suggested
-                records = LocalCluster.load(cluster.directory).records
-                responses.stopped = frozenset(record.name for record in records if not record.is_running)
+    def _publish(self) -> None:
+        self.model.update(_now_ms(), self._drills.report() if self._drills is not None else None)
+        self._service.publish()
+
+    async def _raw_key(self, text: str) -> bytes:
+        """Read a key as the commands do. One in a family follows its name, as on the page: `orders: int(7)`."""
+        name, separator, rest = text.partition(": ")
+        if separator:
+            for number, family in (await self.watcher.family_names()).items():
+                if family == name:
+                    return Keyspace(name, number).wrap(self._config.read_key(rest, name))
+        return PLAIN.wrap(self._config.read_key(text, None))
 
     async def _watch_backups(self, repository: str) -> None:
         while True:
@@ -177,20 +184,6 @@ def _https_context(tls: Tls) -> ssl.SSLContext:
     context = server_context(tls)
     context.sni_callback = renew
     return context
-
-
-def _watcher(config: DashboardConfig, responses: Responses) -> Watcher:
-    """Return a watcher that expects the processes of the local cluster and the configured coordinators."""
-    watcher = Watcher(responses, config.tls, _now_ms)
-    for record in config.cluster.records if config.cluster is not None else ():
-        if record.role in ("meta-root", "store"):
-            watcher.expect(record.role, record.id, record.address)
-        elif record.role == "coordinator":  # a coordinator has no id, so it gets 0
-            watcher.expect(record.role, 0, record.address, record.name)
-    for address in config.coordinators:
-        split_address(address, "--db")  # raises UsageError unless it is host:port
-        watcher.expect("coordinator", 0, address)
-    return watcher
 
 
 def _target(config: DashboardConfig) -> Target:

@@ -34,6 +34,7 @@ ROUTES: dict[tuple[str, str], tuple[str, Rule]] = {
     ("GET", "/api/state"): ("state", Rule(Role.READER)),
     ("GET", "/api/stream"): ("stream", Rule(Role.READER)),
     ("GET", "/api/moment"): ("moment", Rule(Role.READER)),
+    ("GET", "/api/key"): ("key", Rule(Role.READER)),
     ("POST", "/api/drill/plan"): ("plan_drill", Rule(Role.ADMIN)),
     ("POST", "/api/drill/start"): ("start_drill", Rule(Role.ADMIN, logged=True)),
     ("POST", "/api/drill/end"): ("end_drill", Rule(Role.ADMIN, logged=True)),
@@ -64,10 +65,21 @@ class _DrillRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class DashboardService:
-    """Serves the routes. `hosts` lists the accepted Host names. Drills are disabled if `drills` is None."""
+    """Serves the routes. `hosts` lists the accepted Host names. Drills are disabled if `drills` is None.
 
-    def __init__(self, model: Model, tokens: list[Token], hosts: Collection[str], drills: DrillRunner | None) -> None:
+    `raw_key` returns the key of the cluster that a user's text stands for.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        tokens: list[Token],
+        hosts: Collection[str],
+        drills: DrillRunner | None,
+        raw_key: Callable[[str], Awaitable[bytes]],
+    ) -> None:
         self._model = model
+        self._raw_key = raw_key
         self._tokens = tokens
         self._hosts = {host.lower() for host in hosts}
         self._drills = drills
@@ -145,7 +157,8 @@ class DashboardService:
             drills = "allowed" if token.role.includes(Role.ADMIN) else "forbidden"
 
         async def lines() -> AsyncIterator[bytes]:
-            yield _encode({"session": {"name": token.name, "role": token.role, "drills": drills}}) + b"\n"
+            session = {"name": token.name, "role": token.role, "drills": drills, "started_ms": self._model.began_ms}
+            yield _encode({"session": session}) + b"\n"
             cursor = Cursor()
             while not self._closed:
                 yield _encode(self._model.frame(cursor)) + b"\n"
@@ -158,6 +171,9 @@ class DashboardService:
         if not number.isdecimal() or len(number) > 18:
             raise UsageError("`event` must be the id of an event")
         return _json(self._model.snapshot_at(int(number)))
+
+    async def key(self, request: Request, _token: Token) -> Response:
+        return _json({"hex": (await self._raw_key(request.query_params.get("text", ""))).hex()})
 
     async def plan_drill(self, request: Request, token: Token) -> Response:
         return _json((await self._plan(request, token)).report())

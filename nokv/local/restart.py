@@ -5,9 +5,13 @@ Etcd members and the dashboard are not restarted.
 
 from __future__ import annotations
 
+import sys
+
 from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.reports import UpgradeStatus
 from nokv.admin.maintenance.upgrade import prepare_restart, upgrade_status, wait_healthy
+from nokv.api.hints import Hint, Needs
+from nokv.errors import PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.host import await_ready
@@ -21,6 +25,9 @@ ORDER = ("coordinator", "meta-root", "store")
 async def rolling_restart(admin: Admin, cluster: LocalCluster) -> UpgradeStatus:
     """Restart the processes one at a time, and return their releases. An interrupt leaves them all running."""
     cluster.check_has_processes()
+    if (supervisor := cluster.supervision.supervisor()) is not None and supervisor.prefix != sys.prefix:
+        hint = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="or restart its supervisor")
+        raise PreconditionFailed(f"the servers of this machine would start from {supervisor.prefix} again", hint=hint)
     left = await departed(admin, cluster) if cluster.outside is None else set[str]()
     roots = {record.id: record.address for record in cluster.role("meta-root") if record.name not in left}
     await upgrade_status(admin, roots)  # fail at once if the cluster is down

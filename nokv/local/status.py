@@ -6,9 +6,12 @@ part of a cluster on several machines. Such a cluster is a *site* if `nokv clust
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.conversion import is_conversion
+from nokv.admin.maintenance.facts import Facts
 from nokv.admin.maintenance.health import (
     IF_LOST,
     NEW_STORE,
@@ -18,6 +21,7 @@ from nokv.admin.maintenance.health import (
     START_IT,
     disruptions,
 )
+from nokv.admin.maintenance.reports import Health
 from nokv.admin.maintenance.views import cluster
 from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import NotTrusted, Unavailable
@@ -53,15 +57,21 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     return connect_admin().run(folder_status, local, tls_dir)
 
 
-async def folder_status(admin: Admin, local: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
+async def folder_status(
+    admin: Admin,
+    local: LocalCluster,
+    tls_dir: str | None = None,
+    on_judged: Callable[[Facts, Health], None] | None = None,
+) -> ClusterStatus:
     """Return the cluster's processes, its problems, and the commands that fix them.
 
     A value that no process reports is None or empty. For a cluster on several machines, `tls_dir` replaces the
-    folder's certificate.
+    folder's certificate, and so does a certificate that `admin` has. `on_judged` is as for `views.cluster`.
     """
     tls_dir = (tls_dir if local.outside is not None else None) or local.client_tls_dir
     target = Target(str(local.directory), tls_dir or "", implies_tls_dir=tls_dir == local.client_tls_dir)
-    admin = admin.with_tls(load_tls(tls_dir))
+    if admin.tls is None and tls_dir:
+        admin = admin.with_tls(load_tls(tls_dir))
     payload: ClusterStatus = {
         "directory": str(local.directory),
         "processes": local.describe(),
@@ -79,7 +89,9 @@ async def folder_status(admin: Admin, local: LocalCluster, tls_dir: str | None =
     # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.
     if local.outside is not None:
         try:
-            overview = await cluster(admin.using(coordinators=local.coordinator_addresses), target=target)
+            overview = await cluster(
+                admin.using(coordinators=local.coordinator_addresses), target=target, on_judged=on_judged
+            )
         except Unavailable as error:
             if isinstance(error, NotTrusted) or local.outside.tls_dir != OWN_FOLDER:
                 raise
@@ -96,12 +108,13 @@ async def folder_status(admin: Admin, local: LocalCluster, tls_dir: str | None =
             meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
             stopped={record.id for record in local.role("store") if not record.is_running},
+            on_judged=on_judged,
         )
         payload = {**payload, **overview}
     if local.role("etcd"):
         from nokv.local.etcd_status import etcd_status
 
-        payload["etcd"], problems = etcd_status(local.role("etcd"), load_tls(local.client_tls_dir))
+        payload["etcd"], problems = await admin.offload(lambda: etcd_status(local.role("etcd"), admin.tls))
         payload["problems"] += problems
         payload["healthy"] = payload.get("healthy", True) and not problems
 

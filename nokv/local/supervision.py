@@ -37,7 +37,8 @@ class SupervisorRecord:
     identity: str
     directory: str
     """The real path of its folder. A copy of the folder has no supervisor."""
-    python: str
+    prefix: str
+    """The environment of its Python, from which it starts the servers."""
     is_unit: bool
 
 
@@ -65,7 +66,7 @@ class Supervision:
     def take_over(self, *, is_unit: bool) -> None:
         """Make this process the supervisor, which ends an earlier one. The caller holds the cluster's lock."""
         pid, directory = os.getpid(), os.path.realpath(self._directory)
-        record = SupervisorRecord(pid, processes.identify(pid), directory, sys.executable, is_unit)
+        record = SupervisorRecord(pid, processes.identify(pid), directory, sys.prefix, is_unit)
         replace_file(str(self._path), json.dumps(asdict(record)).encode(), OsFiles(), sync=False)
 
     def dismiss(self) -> None:

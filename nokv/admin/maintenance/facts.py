@@ -15,7 +15,7 @@ import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
@@ -89,6 +89,7 @@ class CoordinatorFacts:
     address: str
     error: str = ""  # set if it did not answer
     wrong_cluster: WrongCluster | None = None  # set as well if the error is that it serves another cluster
+    answer: Any = field(default=None, repr=False, compare=False)  # its own message, with the details for the dashboard
     holder: str = ""  # the lease holder that it knows of
     holder_address: str = ""
     holds: bool = False  # True if it holds the lease itself
@@ -100,6 +101,7 @@ class CoordinatorFacts:
     reach: Reach | None = None  # None if it does not know how many stores reach it
     advertised: str = ""  # the address at which stores and clients are told to reach it
     awaits_conversion: bool = False  # True if it does not serve, because the cluster has an older format
+    peers: tuple[str, ...] = ()  # the addresses of all coordinators that it knows of
     client_expiries: dict[tuple[str, str], int] = field(default_factory=dict)
     """The time at which each client's certificate expires, in Unix seconds, by the client's name and host."""
 
@@ -111,12 +113,14 @@ class RootFacts:
     node_id: int
     address: str
     error: str = ""  # set if it did not answer
+    answer: Any = field(default=None, repr=False, compare=False)  # its own message, with the details for the dashboard
     leads: bool = False
     knows_leader: bool = False
     standing: str = ""  # "voter", "learner", or the state that keeps it from taking part
     reason: str = ""  # the explanation of `standing`
 
     def update(self, answer: RootStatusResponse) -> None:
+        self.answer = answer
         self.leads = answer.leader_id == answer.node_id
         self.knows_leader = bool(answer.leader_id)
         self.standing = answer.standing
@@ -130,6 +134,7 @@ class StoreFacts:
     store_id: int
     address: str = ""
     error: str = ""  # set if it did not answer
+    answer: Any = field(default=None, repr=False, compare=False)  # its own message, with the details for the dashboard
     state: str = "up"  # "up", "offline" or "tombstone", from the rooted log
     heard_ms: int = 0  # wall-clock time of its last known heartbeat, or 0
     used_bytes: int = 0
@@ -157,6 +162,7 @@ class StoreFacts:
 
     def update(self, answer: ExecutionStatusResponse) -> None:
         """Add what the store says about itself to what a coordinator has said."""
+        self.answer = answer
         self.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
         self.leads = tuple(answer.leader_region_ids)
         self.waiting = frozenset(region.region_id for region in answer.waiting)
@@ -194,6 +200,7 @@ class Facts:
     certificates: list[str] = field(default_factory=list)  # expiry warnings of coordinators and meta-roots
     probes: Probes = field(default_factory=Probes)
     coverage: list[str] = field(default_factory=list)  # the result of `coverage_problems`
+    revision: int = 0  # the regions show the rooted log at least up to this revision; 0 if no coordinator gave them
 
     def members(self) -> list[StoreFacts]:
         """Return the stores that have not been removed, in the order of their ids."""
@@ -215,20 +222,22 @@ async def gather(
     timeout_s: float = TIMEOUT_S,
     probe: bool = False,
     stopped: Collection[int] = (),
+    all_coordinators: bool = False,
 ) -> Facts:
     """Query all processes of the cluster and return their status. With `probe`, also take a timestamp and read.
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers, unless `stores` was given, since that caller knows what should be running.
-    `stopped` has the ids of the stores whose processes are known to have ended.
+    `stopped` has the ids of the stores whose processes are known to have ended. With `all_coordinators`, those that the
+    given ones know of are queried too.
     """
     admin = admin.using(timeout_s=timeout_s)
-    facts = await collect(admin, stores, meta_roots, probe=probe)
+    facts = await collect(admin, stores, meta_roots, probe=probe, all_coordinators=all_coordinators)
     if probe:
         await _await_heartbeats(admin, facts, stopped)
         running = {number for number, store in facts.stores.items() if store.sends_heartbeats}
         if running:  # These stores did not answer. Ask again, because they may only just have started.
-            facts = await collect(admin, stores, meta_roots, probe=True)
+            facts = await collect(admin, stores, meta_roots, probe=True, all_coordinators=all_coordinators)
             for store in facts.stores.values():
                 store.sends_heartbeats = bool(store.error) and store.store_id in running
         await admin.observe(
@@ -245,6 +254,7 @@ async def collect(
     meta_roots: Mapping[int, str] | None = None,
     *,
     probe: bool = False,
+    all_coordinators: bool = False,
 ) -> Facts:
     """Ask each process once. This is the first step of `gather`."""
     facts = Facts(
@@ -255,7 +265,7 @@ async def collect(
 
     # 1. Learn the members from the coordinators.
     knows_stores = stores is not None
-    await _ask_coordinators(admin, list(admin.coordinators), facts, insist=not knows_stores)
+    await _ask_coordinators(admin, list(admin.coordinators), facts, insist=not knows_stores, ask_peers=all_coordinators)
     living = [store for store in facts.stores.values() if not store.is_removed]
     # The caller's list of coordinators may be older than the replacement of a machine. A silent coordinator is left out
     # if its host has a removed store and no member.
@@ -276,6 +286,8 @@ async def collect(
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
         facts.meta_roots = []
+    if all(store.error for store in living):  # The addresses that the cluster uses may not work from here.
+        facts.coordinators = [c for c in facts.coordinators if not c.error or c.address in admin.coordinators]
 
     # 3. Find the regions. A cluster in which neither a coordinator nor a store knows one is merely new.
     has_view = any(not coordinator.error for coordinator in facts.coordinators)
@@ -452,6 +464,7 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
     """Return the facts of the coordinator at `address`, which has answered with `status`."""
     return CoordinatorFacts(
         address,
+        answer=status,
         holder=status.lease.holder,
         holder_address=status.lease.address,
         holds=status.lease_holder,
@@ -463,6 +476,7 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
         reach=reach_from_pb(status.reach) if status.HasField("reach") else None,
         advertised=status.address or address,
         awaits_conversion=status.awaits_conversion,
+        peers=tuple(status.view.coordinators),
         client_expiries={(client.name, client.host): client.expires_at_s for client in status.clients},
     )
 
@@ -534,7 +548,7 @@ async def _expiry_warning(admin: Admin, name: str, address: str, now_ms: int) ->
     return f"the certificate of {name} at {address} {expiry_text(left_s)}"
 
 
-async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *, insist: bool) -> None:
+async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *, insist: bool, ask_peers: bool) -> None:
     """Add the coordinators and their view to `facts`. With `insist`, ask again more patiently if none answers."""
     for address in addresses:
         split_address(address)  # A malformed address is the caller's error, so let it raise.
@@ -542,6 +556,13 @@ async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *,
     if insist and all(coordinator.error for coordinator, _ in answers):
         patiently = (_ask_coordinator(admin, address, SLOW_COORDINATOR_S) for address in addresses)
         answers = await admin.each(patiently)
+    if ask_peers:
+        asked = {address for one, _ in answers for address in (one.address, one.advertised)}
+        peers = sorted({address for one, _ in answers for address in one.peers} - asked)
+        further = await admin.each(_ask_coordinator(admin, address) for address in peers)
+        # Another cluster may have taken the port of a former coordinator.
+        cluster_ids = {view.status.view.cluster_id for _, view in answers if view is not None}
+        answers += [one for one in further if one.view is None or one.view.status.view.cluster_id in cluster_ids]
     facts.coordinators = [coordinator for coordinator, _ in answers]
     # One view is used as a whole, because views of different ages would contradict each other. The lease holder's is
     # preferred.
@@ -549,6 +570,7 @@ async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *,
     for view in views:
         if view.stores or view.roots():
             facts.stores.update({number: store_facts(store) for number, store in view.stores.items()})
+            facts.revision = view.status.view.served.revision
             facts.regions = [route.region for route in view.routes]
             facts.sizes = {route.region.region_id: route.size for route in view.routes}
             facts.loads = {route.region.region_id: route.load for route in view.routes}

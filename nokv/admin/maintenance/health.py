@@ -169,6 +169,7 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     reporter = lease_reporter(facts.coordinators)
     return {
         "healthy": not findings,
+        "disrupted": any(finding.severity is Severity.STOPS for finding in findings),
         "problems": [finding.text for finding in findings],
         "warnings": warnings + _zone_risks(regions, facts) + expiring_clients(facts),
         "next": next_commands(findings, target),

@@ -145,6 +145,7 @@ class _Cluster(Verdict):
 class Health(_Cluster):
     """The result of `health.judge`. `source` is "stores" if no coordinator has answered."""
 
+    disrupted: bool  # True if some requests fail now
     source: Literal["truth", "stores"]
     degraded: str
     coordinators: list[CoordinatorRow]

@@ -6,7 +6,7 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, cast
 
 from nokv.admin.core.admin import FAILOVER_S, Admin
@@ -16,6 +16,7 @@ from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import (
     CoordinatorStatus,
     Execution,
+    Health,
     Leases,
     NamedRegionRow,
     Overview,
@@ -31,7 +32,7 @@ from nokv.rpc.region_wire import region_from_pb
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
+__all__ = ["cluster", "execution", "hosted_regions", "leases", "overview", "regions", "stores"]
 
 
 async def cluster(
@@ -41,15 +42,24 @@ async def cluster(
     meta_roots: dict[int, str] | None = None,
     target: Target | None = None,
     stopped: Collection[int] = (),
+    on_judged: Callable[[Facts, Health], None] | None = None,
 ) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers and `stores` was not given. `target` names the cluster in the suggested
-    commands. `stopped` has the ids of the stores whose processes are known to have ended.
+    commands. `stopped` has the ids of the stores whose processes are known to have ended. `on_judged` receives
+    everything from which the overview is made.
     """
     target = target or Target(",".join(admin.coordinators), str(admin.tls.directory or "") if admin.tls else "")
-    health = judge(await gather(admin, stores, meta_roots, probe=True, stopped=stopped), target)
+    facts = await gather(admin, stores, meta_roots, probe=True, stopped=stopped, all_coordinators=stores is None)
+    health = judge(facts, target)
+    if on_judged is not None:
+        on_judged(facts, health)
+    return overview(health)
+
+
+def overview(health: Health) -> Overview:
     return {
         "healthy": health["healthy"],
         "problems": health["problems"],

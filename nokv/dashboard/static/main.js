@@ -7,11 +7,11 @@ import { counted, duration, exactClock } from "./format.js";
 import { problems, stores } from "./overview.js";
 import { drawWires, migration, planes } from "./planes.js";
 import { drawMap, regionPanel } from "./regions.js";
-import { connect, state, togglePause, useToken } from "./state.js";
+import { connect, isStale, state, togglePause, useToken } from "./state.js";
 import { step, timeline } from "./timeline.js";
 
-const STALE_MS = 2500;
-const VERDICTS = { well: "Healthy", weak: "Degraded", down: "Disrupted", unreachable: "No process answers", loading: "Loading" };
+const LEADING_STORES_MAX = 3; // more of them are only counted under the health
+const VERDICTS = { well: "Healthy", weak: "Degraded", down: "Disrupted", unreachable: "No process answers" };
 const KEYS = {
   p: togglePause,
   t: toggleTheme,
@@ -34,17 +34,13 @@ function redraw() {
 function draw() {
   scheduled = false;
   const shown = state.paused ?? state.live;
-  const mode = state.paused ? "paused" : isStale() ? "stale" : "live";
+  const mode = (state.paused?.isStale ?? isStale()) ? "stale" : state.paused ? "paused" : "live";
   document.documentElement.dataset.theme = theme();
   patch(document.getElementById("page"), [header(shown.picture, mode), shown.picture ? [cluster(shown, mode), footer()] : entrance()]);
   if (shown.picture) {
     drawWires(shown.picture);
     drawMap(shown.regions);
   }
-}
-
-function isStale() {
-  return state.link !== "open" || performance.now() - state.frameAt > STALE_MS;
 }
 
 function header(picture, mode) {
@@ -57,11 +53,23 @@ function header(picture, mode) {
       h("button", { id: "theme", onclick: toggleTheme }, theme() === "dark" ? "Light" : "Dark")));
 }
 
-function health({ health: { level, problems, up, processes }, execution }, mode) {
+function health({ health: { level, problems, up, processes }, truth, control, execution }, mode) {
   const regions = execution.regions ? `${counted(execution.regions, "region")} with a leader` : "no region yet";
   return h("div", { id: "health", class: mode === "stale" ? "muted" : level },
     h("strong", { role: "status" }, mode === "stale" ? "Not known" : VERDICTS[level]),
-    mode !== "stale" && h("p", {}, [`${up} of ${processes} processes answer`, problems.length ? counted(problems.length, "problem") : regions].join(" · ")));
+    mode !== "stale" && [
+      h("p", {}, [`${up} of ${processes} processes answer`, problems.length ? counted(problems.length, "problem") : regions].join(" · ")),
+      up > 0 && h("p", { id: "leaders" }, leaders(truth, control, execution).join(" · ")),
+    ]);
+}
+
+function leaders(truth, control, { members }) {
+  const leading = members.filter((store) => store.leads > 0);
+  const stores = leading.length > LEADING_STORES_MAX
+    ? [`${leading.length} stores lead the regions`]
+    : leading.map((store) => `${store.name} leads ${counted(store.leads, "region")}`);
+  const root = truth.members.length ? [`${truth.leader ?? "no meta-root"} leads`] : [];
+  return [...root, `${control.holder ?? "no coordinator"} has the lease`, ...stores];
 }
 
 function cluster(shown, mode) {
@@ -69,7 +77,9 @@ function cluster(shown, mode) {
   const then = `This is the cluster at ${exactClock(picture.now_ms)}.`;
   const age = duration(performance.now() - state.frameAt);
   return h("main.cluster", { "data-mode": mode },
-    mode === "stale" && h("p.banner", {}, `No news from the dashboard's server for ${age}. ${then} The page keeps trying.`),
+    mode === "stale" && h("p.banner", {}, state.paused
+      ? `Paused without news from the dashboard's server. ${then}`
+      : `No news from the dashboard's server for ${age}. ${then} The page keeps trying.`),
     mode === "paused" && h("p.banner", {}, `Paused. ${then} `, state.notice),
     mode !== "stale" && problems(picture),
     backups(picture),
@@ -121,9 +131,10 @@ function enter() {
 
 addEventListener("keydown", (event) => {
   const ownKeys = event.target.matches(event.key.startsWith("Arrow") ? "input, select, .scroll" : "input, select");
-  if (ownKeys || event.ctrlKey || event.metaKey || event.altKey || !Object.hasOwn(KEYS, event.key)) return;
+  const key = event.key.length === 1 ? event.key.toLowerCase() : event.key;
+  if (ownKeys || event.ctrlKey || event.metaKey || event.altKey || !Object.hasOwn(KEYS, key)) return;
   event.preventDefault();
-  KEYS[event.key]();
+  KEYS[key]();
 });
 addEventListener("hashchange", enter);
 addEventListener("resize", redraw);

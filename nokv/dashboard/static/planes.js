@@ -95,9 +95,10 @@ function execution(picture) {
 export function drawWires({ truth, control, execution, now_ms: now }) {
   const svg = document.getElementById("wires");
   const frame = svg.getBoundingClientRect();
-  const box = (name) => document.querySelector(`.member[data-name="${CSS.escape(name)}"]`).getBoundingClientRect();
+  const box = (name) => document.querySelector(`.member[data-name="${CSS.escape(name)}"]`)?.getBoundingClientRect();
   const wire = (plane, upper, lower) => {
     const [from, to] = [box(upper), box(lower)];
+    if (!from || !to) return null; // a standby may name a holder that cannot be asked from here
     const [x1, y1] = [from.left + from.width / 2 - frame.left, from.bottom - frame.top];
     const [x2, y2] = [to.left + to.width / 2 - frame.left, to.top - frame.top];
     return h("path", { key: `${upper} ${lower}`, class: plane, d: `M${x1} ${y1}C${x1} ${y2} ${x2} ${y1} ${x2} ${y2}` });

@@ -3,19 +3,20 @@
 
 import { h } from "./dom.js";
 import { bytes, duration, short, storeColour, whole } from "./format.js";
-import { change } from "./state.js";
+import { call, change } from "./state.js";
 
 const PAGE = 6;
 const MAP_HEIGHT_MAX = 220;
-const HEALTH = { lost: "no majority", leaderless: "no leader", weak: "replica missing", unseen: "replica unreachable", single: "one replica", well: "healthy" };
-const RANKS = { lost: 0, leaderless: 1, weak: 2, unseen: 3, single: 4, well: 5 };
+const HEALTH = { unknown: "not known", lost: "no majority", leaderless: "no leader", weak: "replica missing", unseen: "replica unreachable", single: "one replica", well: "healthy" };
+const RANKS = { unknown: 0, lost: 0, leaderless: 1, weak: 2, unseen: 3, single: 4, well: 5 };
 const ORDERS = {
   "worst first": (a, b) => RANKS[a.health] - RANKS[b.health],
   "by key": () => 0,
   "busiest first": (a, b) => b.load - a.load,
   "largest first": (a, b) => b.bytes - a.bytes,
 };
-const view = { search: "", order: "worst first", page: 0, chosen: null };
+// `key` is the raw key that `search` stands for, or null if reading it has failed with `error`.
+const view = { typed: "", search: "", key: null, error: "", order: "worst first", page: 0, chosen: null };
 
 /** Memoizes `work` for its latest arguments, compared by identity. */
 function remembered(work) {
@@ -27,12 +28,28 @@ function remembered(work) {
   };
 }
 
-const listed = remembered((regions, search, order) => regions
-  .filter(({ id, start, end, leader }) => start.includes(search) || end.includes(search) || [`${id}`, `store-${leader}`].includes(search))
-  .sort(ORDERS[order]));
+/** Returns true if the region holds the key, or begins with it. Hexadecimal keys sort as their bytes do. */
+const holds = ({ startHex, endHex }, key) => (startHex <= key && (!endHex || key < endHex)) || startHex.startsWith(key);
+
+const listed = remembered((regions, search, key, order) => {
+  if (!search) return regions.toSorted(ORDERS[order]);
+  const led = regions.filter(({ leader }) => `store-${leader}` === search);
+  const named = regions.filter(({ id }) => `${id}` === search);
+  const holding = led.length || key === null ? [] : regions.filter((region) => !named.includes(region) && holds(region, key));
+  return [...named, ...[...led, ...holding].sort(ORDERS[order])];
+});
+
+/** Lets the server read the text as a key. The table keeps its rows until the answer is there. */
+async function find(search) {
+  view.typed = search;
+  const found = await call(`key?text=${encodeURIComponent(search.toWellFormed())}`).then(
+    ({ hex }) => ({ key: hex, error: "" }),
+    (error) => ({ key: null, error: error.message }));
+  if (view.typed === search) change(view, { search, page: 0, ...found });
+}
 
 export function regionPanel({ picture, regions }) {
-  const rows = listed(regions, view.search, view.order);
+  const rows = listed(regions, view.search, view.key, view.order);
   const last = Math.max(0, Math.ceil(rows.length / PAGE) - 1);
   const page = Math.min(view.page, last);
   const { routes_ms: routesMs } = picture.execution;
@@ -41,8 +58,8 @@ export function regionPanel({ picture, regions }) {
     h("div.row.head", {},
       h("h2", {}, "Regions", h("small", {}, "in key order, coloured by leader")),
       regions.length > 0 && h("div.row", {},
-        h("input", { id: "search", type: "search", placeholder: "Key, id or leader", "aria-label": "Find regions", value: view.search,
-          oninput: (event) => change(view, { search: event.target.value.trim(), page: 0 }) }),
+        h("input", { id: "search", type: "search", placeholder: "Key, id or leader", "aria-label": "Find regions", value: view.typed,
+          oninput: (event) => find(event.target.value.trim()) }),
         h("select", { "aria-label": "Order of regions", onchange: (event) => change(view, { order: event.target.value, page: 0 }) },
           Object.keys(ORDERS).map((name) => h("option", { selected: name === view.order }, name))))),
     regions.length === 0 ? h("p.empty", {}, routesMs
@@ -50,7 +67,7 @@ export function regionPanel({ picture, regions }) {
       : "The regions are not known until a coordinator answers.") : [
       h("canvas", { id: "map", role: "img", "aria-label": "A map of all regions. The table has the same facts.",
         onclick: (event) => choose(regions, event), onmousemove: (event) => describe(regions, event) }),
-      rows.length ? table(picture.execution, rows.slice(page * PAGE, (page + 1) * PAGE)) : h("p.empty", {}, "No region matches."),
+      rows.length ? table(picture.execution, rows.slice(page * PAGE, (page + 1) * PAGE)) : h("p.empty", {}, view.error || "No region matches."),
       h("div.row.pages", {},
         h("p.small", {}, `Size and load are a view from heartbeats, read ${duration(picture.now_ms - routesMs)} ago.`),
         last > 0 && h("div.row", {}, h("span.small", {}, `Page ${whole(page + 1)} of ${whole(last + 1)}`), pageButton("Previous", page - 1), pageButton("Next", page + 1))),
@@ -59,7 +76,7 @@ export function regionPanel({ picture, regions }) {
 
 function table(execution, rows) {
   const titles = ["Region", "Keys", "Replicas", "State", "Lag", "Size", "Ops/s"];
-  const lag = (region) => Math.max(0, ...execution.lags.filter(([id]) => id === region.id).map(([, , entries]) => entries));
+  const lag = (region) => Math.max(0, ...region.lags.map(([, entries]) => entries));
   return h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Table of regions" }, h("table", {},
     h("thead", {}, h("tr", {}, titles.map((title) => h("th", { scope: "col" }, title)))),
     h("tbody", {}, rows.map((region) => h("tr", { key: region.id, class: region.id === view.chosen && "chosen" },
@@ -101,7 +118,7 @@ function choose(regions, event) {
   const region = regionAt(regions, event);
   if (!region) return;
   document.getElementById("search").value = "";
-  change(view, { search: "", chosen: region.id, page: Math.floor(listed(regions, "", view.order).indexOf(region) / PAGE) });
+  change(view, { typed: "", search: "", chosen: region.id, page: Math.floor(listed(regions, "", view.key, view.order).indexOf(region) / PAGE) });
 }
 
 const paint = remembered((canvas, regions, width, scale) => {

@@ -15,7 +15,7 @@ const filtered = (events) => events
 export function timeline({ events }) {
   const all = filtered(events);
   const first = view.from === null ? 0 : Math.max(0, all.findIndex((event) => event.id === view.from));
-  const unseen = (state.live.events.at(-1)?.id ?? 0) - (events.at(-1)?.id ?? 0);
+  const unseen = state.live.events.length - 1 - state.live.events.findLastIndex((event) => event.id === events.at(-1)?.id);
   const pageButton = (label, index) => h("button.more", { key: label, onclick: () => showFrom(all, index) }, label);
   return h("section.panel", { id: "timeline", "aria-label": "Timeline" },
     h("div.row.head", {},

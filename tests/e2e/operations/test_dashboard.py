@@ -22,6 +22,7 @@ import nokv
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
+from nokv.rpc.roles import Role
 from tests.e2e.helpers.browser import (
     NARROW,
     SCREENSHOTS,
@@ -36,6 +37,7 @@ from tests.e2e.helpers.browser import (
 from tests.e2e.helpers.commands import ok
 from tests.support.admin import AdminClient, CoordinatorAdmin, RootAdmin
 from tests.support.waiting import until_resolved
+from tests.unit.dashboard.scenes import TOKENS, serving
 
 pytestmark = [pytest.mark.e2e, needs_chromium, pytest.mark.timeout(400)]
 
@@ -124,6 +126,44 @@ def test_an_expansion_a_leader_kill_and_a_lease_hand_over(cluster: LocalCluster)
     log = (cluster.directory / "dashboard.log").read_text()
     assert re.search(r"start drill kill store-\d, asked by operator \(admin\) at 127.0.0.1: done", log)
     assert links["admin"].partition("=")[2] not in log
+
+
+@pytest.mark.long(ci=True)
+def test_the_page_agrees_with_the_status_about_a_coordinator_that_was_added_later(memory_path: Path) -> None:
+    folder = memory_path / "c"
+    ok("cluster", "up", "--db", folder, "--meta-roots=1", "--stores=1", "--detach")
+    try:
+        cluster = LocalCluster.load(folder)
+        (first,) = cluster.coordinator_addresses
+        with serving(cluster=cluster, coordinators=[first]) as by_folder, serving(coordinators=[first]) as by_address:
+            with open_page() as (page, _errors):
+                other = page.context.new_page()
+                pages = {folder: page, first: other}
+                for one, server in ((page, by_folder), (other, by_address)):
+                    one.goto(f"{server.url}/#token={TOKENS[Role.READER].secret}")
+
+                def see(health: str, *, in_status: tuple[object, ...] = (folder, first)) -> None:
+                    for db, one in pages.items():
+                        expect(one.locator("#health")).to_contain_text(health)
+                        if db in in_status:
+                            problems = json.loads(ok("cluster", "status", "--db", db, "--json"))["problems"]
+                            expect(one.locator("#problems div:first-child li")).to_have_text(problems)
+
+                see("Healthy3 of 3 processes")
+                ok("cluster", "up", "--db", folder, "--coordinators=2", "--detach")
+                see("Healthy4 of 4 processes")
+                ok("cluster", "kill", "coordinator-2", "--db", folder)
+                see("Degraded3 of 4 processes answer · 1 problem")
+                expect(page.locator("#problems code")).to_have_text(f"nokv cluster start coordinator-2 --db {folder}")
+
+                ok("cluster", "start", "coordinator-2", "--db", folder)
+                see("Healthy4 of 4 processes")
+                ok("cluster", "kill", "coordinator-1", "--db", folder)
+                for one in pages.values():
+                    expect(one.locator("#leaders")).to_contain_text("coordinator-2 has the lease")
+                see("Degraded3 of 4 processes answer · 1 problem", in_status=(folder,))
+    finally:
+        ok("cluster", "down", "--db", folder)
 
 
 def expand(page: Page, cluster: LocalCluster) -> None:

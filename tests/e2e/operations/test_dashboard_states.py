@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
+from nokv.dashboard.tokens import Token
+from nokv.pb import admin_pb2
 from nokv.rpc.roles import Role
 from tests.e2e.helpers.browser import Page, check_accessible, expect, needs_chromium, open_page
-from tests.unit.dashboard.scenes import TOKENS, healthy, serving
+from tests.unit.dashboard.scenes import TOKENS, healthy, lead, lose, serving
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, needs_chromium, pytest.mark.timeout(300)]
 SECRET = TOKENS[Role.ADMIN].secret
@@ -31,8 +34,8 @@ def test_locked_loading_empty_broken_and_stale(page: Page, tmp_path: Path) -> No
         check_accessible(page)
         page.screenshot(path=tmp_path / f"{name}.png")
 
-    responses = healthy(0)
-    with serving(responses) as server:
+    facts = healthy(0)
+    with serving(facts) as server:
         page.goto(server.url)
         see("locked", "This page needs a token")
         page.goto(f"{server.url}/#token=wrong")
@@ -45,42 +48,106 @@ def test_locked_loading_empty_broken_and_stale(page: Page, tmp_path: Path) -> No
             patch.setattr(server.model, "frame", lambda _cursor: {})
             page.reload()
             see("loading", "Asking the cluster")
-        for process in responses.processes.values():
-            process.error = "<b>refused</b>"
-        see("broken", "store-3: <b>refused</b>")
+        facts.stores[3].problems = ("<b>refused</b>",)
+        see("broken", "store 3: <b>refused</b>")
     see("stale", "No news from the dashboard's server")
     with serving(healthy(1), server.url.removeprefix("http://")):
         expect(page.locator("#health")).to_contain_text("Healthy")
 
 
 def test_ten_thousand_regions_by_keyboard(page: Page) -> None:
-    responses = healthy(10_000)
-    first, second, _ = responses.of("store")
-    with serving(responses) as server:
+    facts = healthy(10_000)
+    with serving(facts) as server:
         page.goto(f"{server.url}/#token={SECRET}")
         health = expect(page.locator("#health"))
         health.to_contain_text("10,000 regions with a leader")
         assert page.locator("*").count() < 800
         page.keyboard.press("p")
-        first.error = "refused"
+        led = lose(facts, 1)
         expect(page.locator("#timeline")).to_contain_text("2 newer events")
         health.to_contain_text("Healthy")
-        second.leads |= first.leads
+        elected = replace(facts, leaders=dict(facts.leaders))
+        for region in led:
+            lead(elected, region, 2)
+        facts.leaders = elected.leaders
         page.keyboard.press("Escape")
         health.to_contain_text("Degraded")
         page.keyboard.press("ArrowLeft")
         page.keyboard.press("ArrowLeft")
-        expect(page.locator("#problems")).to_contain_text("no leader in 3,334 regions")
+        expect(page.locator("#problems")).to_contain_text("3,334 regions have no leader")
         check_accessible(page)
         page.keyboard.press("ArrowRight")
         health.to_contain_text("Degraded")
         page.keyboard.type("/k09999")
-        expect(page.locator("tbody th")).to_have_text(["9998", "9999"])
+        expect(page.locator("tbody th")).to_have_text(["9999"])
         page.locator("#map").click(position={"x": 1, "y": 1})
         expect(page.locator(".chosen th")).to_have_text("1")
         with page.expect_download() as saved:
             page.get_by_role("button", name="Save").press("Enter")
         assert len(saved.value.path().read_text().splitlines()) == 3
+
+
+@pytest.mark.long(ci=True)
+def test_the_search_finds_the_region_that_holds_a_key(page: Page) -> None:
+    long = b"v" * 100  # The page shortens such bounds.
+    with serving(healthy([b"user:1000", b"user:5000", long + b"1", long + b"2", b"\x80" + bytes(7)])) as server:
+        page.goto(f"{server.url}/#token={SECRET}")
+        for text, regions in [
+            ("user:3000", "2"),
+            ("user:5000", "3"),
+            ("a", "1"),
+            (f"{long.decode()}15", "4"),
+            ("int(7)", "6"),
+            ("user:", "123"),
+            ("store-2", "25"),
+            ("4", "41"),
+            ("hex:757365723a32", "2"),
+        ]:
+            page.get_by_label("Find regions").fill(text)
+            expect(page.locator("tbody th")).to_have_text(list(regions))
+        page.get_by_label("Find regions").fill("hex:zz")
+        expect(page.locator("#regions .empty")).to_contain_text("write text:hex:zz")
+
+
+@pytest.mark.long(ci=True)
+def test_a_page_keeps_its_timeline_when_the_dashboard_restarts(page: Page) -> None:
+    facts, events = healthy(1), page.locator("#events .what")
+    with serving(facts) as server:
+        page.goto(f"{server.url}/#token={SECRET}")
+        expect(page.locator("#health")).to_contain_text("Healthy")
+        lose(facts, 2)
+        expect(events).to_have_text(["store-2 does not answer"])
+
+    # A page without news stays grey while it is paused.
+    expect(page.locator("#health")).to_have_text("Not known")
+    page.keyboard.press("Shift+P")
+    expect(page.locator(".banner")).to_contain_text("Paused without news")
+    expect(page.locator("#health")).to_have_text("Not known")
+
+    # The new dashboard has other tokens, and numbers its events from the start.
+    token = Token("another", Role.READER, "another-" * 6)
+    with serving(facts, server.url.removeprefix("http://"), tokens=[token]):
+        expect(page.locator("#page")).to_contain_text("This token is not valid")
+        page.goto(f"{server.url}/#token={token.secret}")
+        expect(page.locator("#link")).to_have_text("live")
+        lose(facts, 3)
+        expect(events).to_contain_text(["store-3 does not answer", "was restarted", "store-2 does not answer"])
+        expect(page.get_by_role("button", name="store-2 does not answer")).to_have_count(0)
+        page.get_by_role("button", name="store-3 does not answer").click()
+        expect(page.locator("[data-name=store-3]")).to_contain_text("no answer for")
+
+
+@pytest.mark.parametrize("width", [900, 1280, 1440])
+def test_no_name_or_figure_is_cut_off(page: Page, width: int) -> None:
+    page.set_viewport_size({"width": width, "height": 800})
+    with serving(healthy(3)) as server:
+        counters = admin_pb2.StoreFigures(disk_bytes=123 << 30, disk_free_bytes=123 << 30, memory_bytes=123 << 20)
+        counters.disk_size_bytes = 1 << 40
+        server.model.responses.counters = dict.fromkeys((1, 2, 3), counters)
+        page.goto(f"{server.url}/#token={SECRET}")
+        expect(page.locator("#leaders")).to_contain_text("meta-root-1 leads · coordinator-1 has the lease · store-1")
+        too_wide = "all => all.filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.textContent)"
+        assert page.locator(".member h3, #stores li, #stores dl, #stores dl div").evaluate_all(too_wide) == []
 
 
 @pytest.mark.long(ci=True)

@@ -1,8 +1,10 @@
-"""The data that the page receives, for constructed responses of the processes."""
+"""The data that the page receives, for constructed facts about a cluster."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,126 +12,94 @@ import nokv
 from nokv._ext.rpc.metering import bucket_of
 from nokv.admin.promotion.init import init
 from nokv.api.hints import Target
+from nokv.dashboard.client import Watcher
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
-from nokv.dashboard.regions import UNCLAIMED_MS
+from nokv.dashboard.responses import Responses
 from nokv.dashboard.samples import Sampler
-from nokv.pb import admin_pb2, coordinator_pb2
-from tests.unit.dashboard.scenes import healthy
+from nokv.pb import admin_pb2, root_pb2
+from tests.unit.dashboard.scenes import healthy, lead, lose, reading
 
 
 class Viewer:
     def __init__(self, regions: int) -> None:
-        self.responses = healthy(regions)
-        self.stores = {store.id: store for store in self.responses.of("store")}
-        self.model, self.cursor, self.now_ms = Model(self.responses, 0, target=Target("c")), Cursor(), 0
+        self.facts, self.responses = healthy(regions), Responses()
+        self.model, self.cursor, self.now_ms = Model(self.responses, Sampler(), 0), Cursor(), 0
         assert self.look() == ("well", [])
 
-    def look(self, after_ms: int = 200) -> tuple[str, list[str]]:
-        self.now_ms += after_ms
+    def look(self, *, reads: bool = True) -> tuple[str, list[str]]:
+        self.now_ms += 200
+        if reads:
+            self.responses.take(reading(self.facts), {}, self.now_ms)
         self.model.update(self.now_ms)
         self.frame = self.model.frame(self.cursor)
-        return self.frame["picture"]["health"]["level"], [event["text"] for event in self.frame["events"]]
+        self.health = self.frame["picture"]["health"]
+        return self.health["level"], [event["text"] for event in self.frame["events"]]
 
 
-def test_a_failover_of_thousands_of_regions_is_three_sentences() -> None:
-    viewer = Viewer(10_000)
-    viewer.stores[1].error = "refused"
-    assert viewer.look() == ("down", ["store-1 does not answer", "No leader in 3,334 regions"])
-    viewer.stores[2].leads |= viewer.stores[1].leads
-    assert viewer.look() == ("weak", ["store-2 took the lead of 3,334 regions"])
-    assert len(viewer.frame["regions"]["rows"]) == 3_334 and "order" not in viewer.frame["regions"]
+def test_a_failover_of_hundreds_of_regions_is_three_sentences() -> None:
+    viewer = Viewer(1000)
+    led = lose(viewer.facts, 1)
+    assert viewer.look() == ("down", ["store-1 does not answer", "No leader in 334 regions"])
+    for region in led:
+        lead(viewer.facts, region, 2)
+    assert viewer.look() == ("weak", ["store-2 took the lead of 334 regions"])
+    assert len(viewer.frame["regions"]["rows"]) == 334 and "order" not in viewer.frame["regions"]
     assert viewer.look() == ("weak", []) and viewer.frame["regions"] == {}
-    assert viewer.model.snapshot_at(1)["picture"]["health"]["problems"][0] == "no leader in 3,334 regions"
+    assert viewer.model.snapshot_at(1)["picture"]["health"]["problems"][1].startswith("334 regions have no leader")
 
 
-def test_a_hand_over_is_no_failure_but_a_leader_that_stays_away_is() -> None:
+def test_the_page_has_the_problems_and_commands_of_the_status() -> None:
     viewer = Viewer(1)
-    viewer.stores[1].leads = frozenset()
-    assert viewer.look() == ("well", [])
-    viewer.stores[2].leads = frozenset({1})
-    assert viewer.look() == ("well", ["store-2 took the lead of region 1"])
-    viewer.stores[2].leads = frozenset()
-    viewer.look()
-    assert viewer.look(UNCLAIMED_MS) == ("down", ["No leader in region 1"])
-
-
-def test_a_store_without_a_majority_is_not_believed() -> None:
-    viewer = Viewer(1)
-    viewer.responses.routes = [viewer.responses.routes[0]._replace(operations_per_s=500)]
-    viewer.stores[2].error = viewer.stores[3].error = "refused"
+    viewer.facts.stores[2].slow_disk = "a sync takes 200 ms"
+    assert viewer.look()[0] == "weak"
+    lose(viewer.facts, 2)
+    lose(viewer.facts, 3)
     assert viewer.look()[0] == "down"
+    status = reading(viewer.facts).status
+    assert (viewer.health["problems"], viewer.health["next"]) == (status["problems"], status["next"])
     (row,) = viewer.frame["regions"]["rows"]
-    assert (row.leader, row.health, row.route.operations_per_s) == (0, "lost", 0)
+    assert (row.leader, row.health) == (0, "lost")
 
 
-def test_one_replica_beside_empty_stores_is_not_healthy() -> None:
+@pytest.mark.parametrize(("still_beats", "health"), [(True, "unseen"), (False, "weak")])
+def test_a_store_behind_a_firewall_is_told_from_a_dead_one(still_beats: bool, health: str) -> None:
     viewer = Viewer(1)
-    viewer.responses.routes = [viewer.responses.routes[0]._replace(voters=(1,))]
-    assert viewer.look()[0] == "weak" and viewer.frame["regions"]["rows"][0].health == "single"
-    assert viewer.frame["picture"]["health"]["next"] == ["nokv region replicate --replicas 3 --db c"]
-    viewer.responses.of("coordinator")[0].answer.replicas = 1
-    assert viewer.look()[0] == "well"
-
-
-def test_only_a_process_that_is_not_running_needs_a_start() -> None:
-    viewer = Viewer(1)
-    viewer.stores[2].error = "timed out"
-    viewer.look()
-    assert not any("cluster start" in command for command in viewer.frame["picture"]["health"]["next"])
-    viewer.responses.stopped = frozenset({"store-2"})
-    viewer.look()
-    assert viewer.frame["picture"]["health"]["next"] == ["nokv cluster start store-2 --db c"]
-
-
-@pytest.mark.parametrize(("silent_ms", "still_beats"), [(100, True), (9_000, False)])
-def test_a_store_behind_a_firewall_is_told_from_a_dead_one(silent_ms: int, still_beats: bool) -> None:
-    viewer = Viewer(1)
-    viewer.stores[2].error = "timed out"
-    viewer.responses.routes_ms = viewer.stores[2].answered_ms + 9_000
-    viewer.responses.store_views[2] = coordinator_pb2.StoreView(store={"store_id": 2}, silent_ms=silent_ms)
+    lose(viewer.facts, 2)
+    viewer.facts.stores[2].sends_heartbeats = still_beats
     viewer.look()
     stores = viewer.frame["picture"]["execution"]["members"]
     assert [store["still_beats"] for store in stores] == [False, still_beats, False]
-    said = "cannot be reached from here" if still_beats else "is missing"
-    problems = viewer.frame["picture"]["health"]["problems"]
-    assert [text for text in problems if text.startswith("a replica")] == [f"a replica {said} in 1 region"]
+    assert viewer.frame["regions"]["rows"][0].health == health
 
 
-def test_the_page_shares_the_judgement_of_the_status() -> None:
-    viewer = Viewer(2)
-    viewer.responses.routes = [viewer.responses.routes[0], viewer.responses.routes[1]._replace(voters=(1, 2))]
-    assert viewer.look()[0] == "weak"
-    assert viewer.frame["picture"]["health"]["problems"] == ["region 2 has only 2 replicas while others have 3"]
-    viewer.responses.probes.timestamp_error = "refused"
-    assert viewer.look()[0] == "down"
-
-
-def test_a_slow_disk_is_a_problem() -> None:
+def test_a_status_that_fails_leaves_nothing_healthy_on_the_page() -> None:
     viewer = Viewer(1)
-    viewer.responses.store_views[2] = coordinator_pb2.StoreView(store={"store_id": 2}, slow_disk="a sync takes 200 ms")
-    assert viewer.look()[0] == "weak"
-    assert viewer.frame["picture"]["health"]["problems"][0].startswith("store 2 has a slow disk")
-
-
-def test_a_nearly_full_disk_is_a_problem() -> None:
-    viewer = Viewer(1)
-    counters = viewer.stores[3].answer.figures
-    counters.disk_size_bytes, counters.disk_free_bytes = 100 << 30, 5 << 30
+    viewer.responses.fail(nokv.Unavailable("no coordinator answers", hint="start one"))
+    assert viewer.look(reads=False)[0] == "unreachable"
+    assert (viewer.health["up"], viewer.health["next"]) == (0, ["start one"])
+    assert viewer.frame["picture"]["truth"]["leader"] is None and viewer.frame["regions"]["rows"][0].health == "unknown"
     assert viewer.look()[0] == "well"
-    counters.disk_free_bytes = 0
-    viewer.look()
-    assert viewer.frame["picture"]["health"]["problems"] == [
-        "store 3 is nearly full: its disk has 0 MiB free, and should have 256"
-    ]
 
 
 def test_a_merged_region_leaves_the_page() -> None:
     viewer = Viewer(3)
-    viewer.responses.routes = viewer.responses.routes[::2]
+    viewer.facts = replace(viewer.facts, regions=viewer.facts.regions[::2])
     viewer.look()
     assert viewer.frame["regions"] == {"rows": [], "order": [1, 3]}
+
+
+async def test_an_event_waits_until_the_regions_show_its_effect() -> None:
+    async def read_message(first: int, count: int) -> SimpleNamespace:
+        return SimpleNamespace(events=[root_pb2.RootEvent(token={"revision": first + n}) for n in range(count)])
+
+    root = SimpleNamespace(read_message=read_message)
+    watcher = Watcher(SimpleNamespace(coordinators=[], root=lambda *_: root), None, Target("c"))
+    facts = healthy(1)
+    facts.meta_roots[0].answer.last.revision = 3
+    for facts.revision, revisions in ((2, [1, 2]), (2, []), (3, [3])):
+        assert [event["token"]["revision"] for event in await watcher._read_log(facts)] == revisions
 
 
 def test_old_snapshots_are_dropped() -> None:
@@ -142,11 +112,10 @@ def test_old_snapshots_are_dropped() -> None:
 
 
 def test_figures_are_differences_and_a_restart_is_a_gap() -> None:
-    figures, store = Sampler(), healthy(1).of("store")[0]
+    figures = Sampler()
     for at_ms, reads, latencies in ((0, 50, {9000: 50}), (2000, 150, {9000: 50, 100: 98, 800: 2}), (3000, 1, {100: 1})):
-        store.answer = admin_pb2.ExecutionStatusResponse(figures={"reads": reads, "latencies_us": latencies})
-        store.answered_ms = at_ms
-        figures.update([store], at_ms)
+        counters = admin_pb2.StoreFigures(reads=reads, latencies_us=latencies)
+        figures.add({1: (at_ms, counters)}, {1: counters}, at_ms)
     found = [(sample["reads"], sample["p50_us"], sample["p99_us"]) for sample in figures.samples]
     assert found == [(None, None, None), (50, 100, 800), (None, None, None)]
 
@@ -167,7 +136,8 @@ def test_the_strip_follows_a_promotion(tmp_path: Path) -> None:
 
 
 def test_the_strip_goes_some_time_after_the_last_replica_has_come() -> None:
-    strip, whole = Migration(None), healthy(1).routes
-    assert strip.progress([whole[0]._replace(voters=(1, 2), learners=(3,))], 0)["running"]
+    strip, whole = Migration(None), Viewer(1).responses.rows
+    learning = whole[0].route._replace(voters=(1, 2), learners=(3,))
+    assert strip.progress([whole[0]._replace(route=learning)], 0)["running"]
     assert strip.progress(whole, 1)["replicas"] == [{"region": 1, "store": 3, "state": "votes"}]
     assert strip.progress(whole, 1 + LINGER_MS) is None

@@ -9,16 +9,18 @@ import random
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
+from nokv.cluster.keyspace import family_prefix
 from nokv.dashboard.service import ROUTES
 from nokv.dashboard.tokens import load_tokens, parse_tokens
 from nokv.errors import UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.roles import Role
 from tests.e2e.helpers.commands import ROOT, call
-from tests.unit.dashboard.scenes import TOKENS, healthy, serving
+from tests.unit.dashboard.scenes import TOKENS, healthy, lose, serving
 
 DOCUMENTED = re.findall(
     r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/reference/servers.md").read_text(), re.MULTILINE
@@ -72,16 +74,35 @@ def test_only_the_files_of_the_page_are_public(url: str) -> None:
 
 @pytest.mark.parametrize("path", ["/api/state", "/api/stream"])
 def test_the_state_of_a_cluster_with_problems_has_its_commands(path: str) -> None:
-    responses = healthy(1)
-    responses.of("store")[0].error = "connection refused"
+    facts = healthy(1)
+    lose(facts, 1)
     with (
-        serving(responses) as server,
+        serving(facts) as server,
         contextlib.closing(http.client.HTTPConnection(server.url.removeprefix("http://"))) as connection,
     ):
         connection.request("GET", path, headers={"Authorization": f"Bearer {TOKENS[Role.READER].secret}"})
         answer = connection.getresponse()
         assert answer.status == 200
         assert any(b'"next":["nokv ' in answer.readline() for _ in range(2))
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("user:3000", b"user:3000"),
+        ("hex:ff00", b"\xff\0"),
+        ("int(7)", b"\x80\0\0\0\0\0\0\x07"),
+        ("orders: a", family_prefix(16) + b"a"),
+        ("no family: a", b"no family: a"),
+    ],
+)
+def test_the_search_reads_a_key_as_the_commands_do(text: str, key: bytes) -> None:
+    async def family_names() -> dict[int, str]:
+        return {16: "orders"}
+
+    with serving(healthy(1)) as server:
+        server.watcher.family_names = family_names
+        assert ask(server.url, "GET", f"/api/key?text={quote(text)}") == (200, f'{{"hex":"{key.hex()}"}}')
 
 
 def test_drills_are_off_unless_asked_for() -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from nokv.cli.commands.servers.options import certificate_options, log_level_option, metrics_option
+from nokv.cli.notation import key_word
 from nokv.cli.output import note
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
@@ -107,6 +108,7 @@ def dashboard(
     config = DashboardConfig(
         address=addr,
         tokens=new_tokens() if tokens is None else load_tokens(tokens),
+        read_key=read_key,
         coordinators=coordinators,
         cluster=cluster,
         drills=drills,
@@ -128,6 +130,12 @@ def dashboard(
         max_connections=CONNECTIONS_MAX,
     )
     run_loop(_serve(config, tokens, options))
+
+
+def read_key(text: str, family: str | None) -> bytes:
+    """Return the key that the page's search is for. The dashboard reads no data, so a typed reading always wins."""
+    word = key_word(text, family)
+    return word.plain if word.typed is None else word.typed
 
 
 def _browser_tls(directory: Path) -> Tls:
