@@ -55,7 +55,7 @@ HEAD_BYTES, DETAILS_BYTES, NUMBER_BYTES = HEAD.size, DETAILS.size, NUMBER.size
 PICKLE_PROTOCOL = 5
 SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 _JSON_SCALARS = SCALARS - {bytes}
-COLUMN_ROWS_MIN = 16  # this many objects of one dataclass are stored as a column for each field
+COLUMN_ROWS_MIN = 16  # this many floats, or objects of one dataclass, are stored as columns
 METHODS = (("dumps", "loads"), ("encode", "decode"), ("dump_json", "validate_json"))  # of a program's serializer
 _COLLECTIONS: dict[str, Any] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
 _MALFORMED = (LookupError, ValueError, TypeError, ArithmeticError, AttributeError, RecursionError, struct.error)
@@ -245,7 +245,7 @@ def encode_entry(
 ) -> bytes:
     """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name.
 
-    With `uses_columns`, many objects of one dataclass get a form that is faster, but a miss for release 0.9.0."""
+    With `uses_columns`, many floats or dataclasses get a form that is faster, but a miss for release 0.9.0."""
     kind = type(value)
     if key:
         code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer, uses_columns)
@@ -365,7 +365,7 @@ class _JsonWriter:
     def tree(self, value: Any) -> Any:
         kind = type(value)
         if kind is bytes:
-            return {"": ["bytes", b2a_base64(value, newline=False).decode()]}
+            return {"": ["bytes", _base64(value)]}
         if kind in SCALARS:
             return value
         if kind is list:
@@ -389,14 +389,19 @@ class _JsonWriter:
     def _list(self, items: list[Any]) -> Any:
         """The items of a list are usually alike, and then need no Python call each."""
         kinds = set(map(type, items))
+        if kinds == {float} and self.uses_columns and len(items) >= COLUMN_ROWS_MIN:
+            return {"": ["floats", [_base64(struct.pack(f"<{len(items)}d", *items))]]}
         if kinds <= _JSON_SCALARS or (kinds == {list} and _are_plain(chain.from_iterable(items))):
+            return items
+        has_names = kinds == {dict} and _are_names(chain.from_iterable(items))
+        if has_names and _are_plain(chain.from_iterable(map(dict.values, items))):
             return items
         return self._columns(items) or [self.tree(item) for item in items]
 
     def _dict(self, pairs: dict[Any, Any]) -> Any:
         if columns := self._columns(pairs.values()):
             return {"": ["keyed", [self._list(list(pairs)), columns]]}
-        if "" in pairs or not set(map(type, pairs)) <= {str}:
+        if not _are_names(pairs):
             return {"": ["dict", self._list(list(map(list, pairs.items())))]}
         return pairs if _are_plain(pairs.values()) else {key: self.tree(item) for key, item in pairs.items()}
 
@@ -413,12 +418,25 @@ def _are_plain(items: Iterable[Any]) -> bool:
     return _JSON_SCALARS.issuperset(map(type, items))
 
 
+def _are_names(keys: Iterable[Any]) -> bool:
+    """Return True if JSON objects can have these keys. The empty one marks the other types."""
+    names = list(keys)
+    return set(map(type, names)) <= {str} and all(names)
+
+
+def _base64(data: bytes) -> str:
+    return b2a_base64(data, newline=False).decode()
+
+
 def _from_json(fields: dict[str, Any]) -> Any:
     if "" not in fields:
         return fields
     name, content = fields[""]
     if name == "bytes":
         return a2b_base64(content)
+    if name == "floats":
+        data = a2b_base64(*content)
+        return list(struct.unpack(f"<{len(data) // NUMBER_BYTES}d", data))
     if name == "keyed":
         keys, items = content
         return dict(zip(keys, items, strict=True))

@@ -307,6 +307,14 @@ def test_many_objects_of_one_dataclass_keep_their_types(make, collect):
     assert repr(codec.decode_value(entry, None)) == repr(value)
 
 
+@pytest.mark.parametrize("last", [0.1, -0.0, math.nan, 1, True, None])
+def test_many_floats_and_dicts_keep_their_types(last):
+    floats = [number / 7 for number in range(20)] + [math.inf, last]
+    dicts = [{"a": number} for number in floats]
+    for value in (floats, tuple(floats), dicts, [*dicts, {last: 1}], [*dicts, {"": 1}], [*dicts, {"a": (last,)}]):
+        assert repr(codec.decode_value(through_columns(value), None)) == repr(value)
+
+
 def test_one_unusual_object_among_many_keeps_its_class_and_its_attributes():
     rows = [Row(number) for number in range(40)]
     rows[30].extra = 5
