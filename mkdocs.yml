@@ -91,6 +91,7 @@ nav:
       - docs/internals/cache_design.md
       - docs/internals/control_plane.md
       - docs/internals/execution.md
+      - docs/internals/store_diagnostics.md
       - docs/internals/transactions.md
       - docs/internals/raft.md
       - docs/internals/backup_histories.md

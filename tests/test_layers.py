@@ -116,6 +116,7 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/coordinator/node.py",
         "nokv/cluster/coordinator/signal.py",
         "nokv/cluster/coordinator/timestamps.py",
+        "nokv/cluster/coordinator/server.py",
         "nokv/cluster/coordinator/service.py",
         "nokv/cluster/metaroot/client.py",
         "nokv/cluster/metaroot/membership.py",

@@ -110,7 +110,7 @@ EXAMPLES = {
     "site_changes:replace": ["cluster replace site 10.0.0.3 --with 10.0.0.4"],
     "site_changes:remove": ["cluster remove site 10.0.0.4"],
     "machine:install": ["cluster install --db node-1"],
-    "machine:recover": ["cluster recover --db node-1 --dry-run"],
+    "machine_recover:recover": ["cluster recover --db node-1 --dry-run"],
     "site_restore:restore": ["cluster restore backups --db source"],
     "machine:reset": ["cluster reset --db node-1"],
     "local:stop": ["cluster stop store-1 --db c"],

@@ -7,9 +7,11 @@ from typing import Any, TypeVar
 
 import click
 
-__all__ = ["combined", "wait_option"]
+__all__ = ["check_option", "combined", "wait_option"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+
+check_option = click.option("--check", is_flag=True, help="Exit with 1 unless everything is healthy.")
 
 
 def combined(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:

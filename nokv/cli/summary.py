@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
 
-from nokv.cli.output import json_text, table
+from nokv.cli.output import emit, json_text, note, table
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way, read_part
 from nokv.env.whole import replace_file
+from nokv.local.processes import uninterrupted
 from nokv.local.promote.summary import Summary
 
-__all__ = ["KIND", "artifacts_option", "check_artifacts", "summary_text", "write_summary"]
+__all__ = ["KIND", "artifacts_option", "check_artifacts", "reporting", "summary_text", "write_summary"]
 
 KIND = "migration-summary"
 
@@ -25,6 +28,20 @@ artifacts_option = click.option(
     show_default=True,
     help="Write summary.json and summary.txt to this directory.",
 )
+
+
+@contextmanager
+def reporting(summary: Summary, artifacts: Path, output: str) -> Iterator[None]:
+    """Write and print the summary of the promotion in the block, however that ends, even after Ctrl-C."""
+    check_artifacts(artifacts)
+    try:
+        with summary.recording_errors():
+            yield
+    finally:
+        with uninterrupted():
+            written = write_summary(summary, artifacts)
+            emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
+            note(f"\n{'written' if written else 'kept from before'}: {artifacts}/summary.json and summary.txt")
 
 
 def check_artifacts(artifacts: Path) -> None:

@@ -17,7 +17,7 @@ from functools import partial
 
 from nokv.admin.core.admin import FAILOVER_S, Admin, NotYet, require
 from nokv.admin.core.state import ClusterState
-from nokv.admin.maintenance.liveness import POLL_S, publish_departure, running_stores
+from nokv.admin.maintenance.liveness import POLL_S, publish_departure
 from nokv.admin.maintenance.repair import Goal, check_repair, repair
 from nokv.admin.maintenance.root_members import change_member, members_now
 from nokv.api.hints import Hint, Needs
@@ -29,7 +29,7 @@ from nokv.local.ports import SiteFolders
 from nokv.local.site import FORMAT, META_ROOTS, TOPOLOGY_FILE, Node, Site, edit_site
 from nokv.rpc.tls import split_address
 
-__all__ = ["SiteChange", "SiteGoal", "change_site", "has_majorities", "has_store", "root_answers", "site_of_cluster"]
+__all__ = ["SiteChange", "SiteGoal", "change_site", "has_store", "root_answers", "site_of_cluster"]
 
 SOURCE_STORE_MIN = 100
 """The stores of moved directories have this id or higher ones, and are no machines of the site."""
@@ -326,13 +326,6 @@ def _stores_up(state: ClusterState) -> set[int]:
 def _host_in(address: str) -> str:
     host, _port = split_address(address)
     return host
-
-
-async def has_majorities(admin: Admin) -> bool:
-    """Return True if every region has a leader, and a majority on stores that send heartbeats."""
-    state = await admin.state()
-    running = await running_stores(admin, state, state.members())
-    return all(route.leader is not None and route.region.has_majority(running) for route in state.routes)
 
 
 async def root_answers(admin: Admin, address: str) -> bool:

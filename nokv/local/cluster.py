@@ -671,12 +671,14 @@ class LocalCluster:
         if record.role == "store":
             further = [address for address in known.coordinators if address not in self.outside.coordinators]
             return words + [f"--coordinator-addr={address}" for address in further]
-        if known.standing is Standing.FOUNDS and not cluster_id:
+        # Only a meta-root that a recovery has given to this machine names itself, because the topology lacks it.
+        rebuilt = {root.id: root.address for root in self.role("meta-root") if "--peer" in root.arguments}
+        if known.standing is Standing.FOUNDS and not cluster_id and not rebuilt:
             # To create a cluster, a meta-root waits for all the others that it knows of, so it gets no contacts.
             return words
         if record.role == "meta-root":
             words.append("--join")
-        return words + [f"--contact={number}={address}" for number, address in known.meta_roots.items()]
+        return words + [f"--contact={number}={address}" for number, address in {**rebuilt, **known.meta_roots}.items()]
 
     def start_all(self, *, wait: bool = True, without: Container[str] = ()) -> None:
         """Start the processes that do not run, role by role, except for those named in `without`."""

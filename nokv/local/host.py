@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Unpack
+from typing import TYPE_CHECKING, Unpack
 
+import nokv
 from nokv.admin.core.admin import Admin, Settings
 from nokv.admin.core.system import connect_admin
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
+from nokv.errors import PreconditionFailed
 from nokv.local.cluster import READY_TIMEOUT_S, LocalCluster, ProcessRecord
+from nokv.local.machine import meta_root_spec, plan_machine, planned_meta_roots
+from nokv.local.ports import Process, RootPlace
 from nokv.local.site import Site, load_site, site_locked, write_site
+from nokv.rpc.folder import read_members
 from nokv.rpc.tls import load_tls
 
-__all__ = ["LocalProcesses", "LocalSite", "await_ready", "folder_admin"]
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["LocalMachine", "LocalProcesses", "LocalSite", "await_ready", "folder_admin", "open_stopped_store"]
 
 
 class LocalProcesses:
@@ -41,6 +51,42 @@ class LocalProcesses:
         with self._cluster.locked(wait=True):
             for name in names:
                 self._cluster.stop(name)
+
+
+class LocalMachine(LocalProcesses):
+    """The folder of this machine in a cluster on several machines. `say` receives the warnings about it."""
+
+    def __init__(self, cluster: LocalCluster, say: Callable[[str], None]) -> None:
+        super().__init__(cluster)
+        self.directory = cluster.directory
+        self._say = say
+
+    def meta_roots(self) -> Mapping[int, str]:
+        return read_members(self.directory).meta_roots or planned_meta_roots(self._cluster)
+
+    def meta_root_place(self) -> RootPlace | None:
+        spec = meta_root_spec(self._cluster)
+        if spec is None:
+            return None
+        workdirs = [record.workdir for record in self.role("meta-root")]
+        return RootPlace(spec.id, spec.address, workdirs[0] if workdirs else spec.workdir)
+
+    async def replan(self) -> None:
+        if not self.role("meta-root"):
+            self._cluster = plan_machine(str(self.directory), {}, self._say)
+
+    def open_store(self, store: Process) -> DB:
+        return open_stopped_store(store.workdir)[0]
+
+
+def open_stopped_store(workdir: str) -> tuple[DB, int]:
+    """Open the directory of a store that does not run, and return it with the store's id."""
+    files = OsFiles()
+    require_directory(files, workdir)
+    record = read_mode(workdir, files)
+    if record.mode != "cluster" or record.role != "store":
+        raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
+    return nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)), record.store_id
 
 
 class LocalSite:

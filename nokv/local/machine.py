@@ -28,8 +28,21 @@ from nokv.rpc.folder import Standing, read_members
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
 
-__all__ = ["check_own_address", "isolation_warning", "join_address", "listen_host", "machine_of", "plan_machine"]
+__all__ = [
+    "ROOT_PORT",
+    "check_own_address",
+    "check_owner",
+    "isolation_warning",
+    "join_address",
+    "listen_host",
+    "machine_of",
+    "meta_root_spec",
+    "plan_machine",
+    "planned_meta_roots",
+]
 
+ROOT_PORT = 2380
+"""The port of a meta-root in a site."""
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
 CONTACT_S = 1.0
 """Timeout for each connection that `isolation_warning` tries."""
@@ -81,6 +94,9 @@ def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], 
         raise UsageError(f"{topology} has no process on {machine.host}", hint=f"one of: {', '.join(hosts)}")
     specs = [spec for spec in everywhere if _host_in(spec.address) == machine.host]
     _check_same_machine(cluster, machine, specs)
+    # A recovery may have given the machine a meta-root that the file does not list.
+    root = meta_root_spec(cluster)
+    rebuilt = root if root is not None and root not in specs and _has_files(Path(root.workdir)) else None
 
     # 2. Decide on TLS, and on the address to listen on.
     tls_dir = cluster.outside.tls_dir if cluster.outside is not None else ""
@@ -106,7 +122,33 @@ def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], 
         for role in METRICS_PORTS
     }
     stores = sum(spec.role == "store" for spec in everywhere)
-    return [_record(cluster, machine, spec, listen, stores) for spec in specs]
+    records = [_record(cluster, machine, spec, listen, stores) for spec in specs]
+    if rebuilt is not None:
+        records.insert(0, _record(cluster, machine, rebuilt, listen, stores))
+        records[0].arguments += ["--peer", f"{rebuilt.id}={rebuilt.address}"]
+    return records
+
+
+def planned_meta_roots(cluster: LocalCluster) -> dict[int, str]:
+    """Return the addresses of the meta-roots in the topology file of a machine's folder, by their ids."""
+    return {spec.id: spec.address for spec in _root_specs(cluster)}
+
+
+def meta_root_spec(cluster: LocalCluster) -> ProcessSpec | None:
+    """Return the meta-root of a machine. If the file lists none for a machine of a site, return the one it can get."""
+    machine = cluster.machine
+    assert machine is not None
+    listed = next((spec for spec in _root_specs(cluster) if _host_in(spec.address) == machine.host), None)
+    if listed is not None or not machine.number:
+        return listed
+    workdir = str(cluster.directory / f"meta-root-{machine.number}")
+    return ProcessSpec("meta-root", machine.number, join_address(machine.host, ROOT_PORT), workdir)
+
+
+def _root_specs(cluster: LocalCluster) -> list[ProcessSpec]:
+    assert cluster.machine is not None
+    specs = process_specs(load_topology(str(cluster.directory / cluster.machine.topology)))
+    return [spec for spec in specs if spec.role == "meta-root"]
 
 
 def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: Callable[[str], None]) -> str:
@@ -191,6 +233,16 @@ def check_own_address(cluster: LocalCluster) -> None:
                     hint="use this machine's own folder or --host. Behind NAT, give `nokv cluster init` both "
                     f"addresses: --host OWN_ADDRESS,advertise={host}",
                 ) from None
+
+
+def check_owner(cluster: LocalCluster) -> None:
+    """Refuse to run as root in the folder of another user."""
+    owner = cluster.directory.stat().st_uid
+    if os.geteuid() == 0 and owner != 0:
+        raise PreconditionFailed(
+            f"{cluster.directory} belongs to another user, who could not use the files that root would write",
+            hint=f"run this command with: sudo -u '#{owner}'",
+        )
 
 
 def _check_same_machine(cluster: LocalCluster, machine: Machine, specs: list[ProcessSpec]) -> None:

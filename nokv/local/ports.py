@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from nokv.env.ports import Files
 from nokv.local.site import Site
 
-__all__ = ["Process", "Processes", "SiteFolders"]
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["MachineFolder", "Process", "Processes", "RootPlace", "SiteFolders"]
 
 
 class Process(Protocol):
@@ -39,6 +42,36 @@ class Processes(Protocol):
 
     async def stop(self, names: Iterable[str]) -> None:
         """Stop the processes in this order. No supervisor starts them again."""
+        ...
+
+
+class RootPlace(NamedTuple):
+    """The id of a machine's meta-root, the address at which others call it, and its directory."""
+
+    node_id: int
+    address: str
+    workdir: str
+
+
+class MachineFolder(Processes, Protocol):
+    """The folder of one machine of a cluster on several machines."""
+
+    directory: Path
+
+    def meta_roots(self) -> Mapping[int, str]:
+        """Return the addresses of the cluster's meta-roots by their ids, as the folder last knew them."""
+        ...
+
+    def meta_root_place(self) -> RootPlace | None:
+        """Return where this machine's meta-root is, or would be if it got one. Return None if it cannot get one."""
+        ...
+
+    async def replan(self) -> None:
+        """Describe the processes again, so that they include a meta-root whose directory has been created."""
+        ...
+
+    def open_store(self, store: Process) -> AbstractContextManager[DB]:
+        """Open the directory of the stopped store."""
         ...
 
 

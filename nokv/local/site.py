@@ -34,7 +34,7 @@ from nokv.env.files import OsFiles
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, Machine, Outside
-from nokv.local.machine import join_address
+from nokv.local.machine import ROOT_PORT, join_address
 from nokv.local.topology import CoordinatorSection, MetaRootSection, RootPeer, StoreSection, Topology
 from nokv.local.units import refresh_unit
 from nokv.rpc.certificates import CA_KEY_FILE, check_host, hosts_in, init_ca, issue
@@ -45,6 +45,7 @@ from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls
 __all__ = [
     "FORMAT",
     "META_ROOTS",
+    "STORE_PORT",
     "TOPOLOGY_FILE",
     "Node",
     "Site",
@@ -58,7 +59,6 @@ __all__ = [
 
 TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
-ROOT_PORT = 2380
 COORDINATOR_PORT = 2379
 STORE_PORT = 20160
 META_ROOTS = 3

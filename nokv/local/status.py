@@ -12,21 +12,15 @@ from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.conversion import is_conversion
 from nokv.admin.maintenance.facts import Facts
-from nokv.admin.maintenance.health import (
-    IF_LOST,
-    NEW_STORE,
-    RECOVER_REGIONS,
-    RECOVER_ROOT,
-    RECREATE_REGIONS,
-    START_IT,
-    disruptions,
-)
+from nokv.admin.maintenance.health import disruptions
 from nokv.admin.maintenance.reports import Health
 from nokv.admin.maintenance.views import cluster
 from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import NotTrusted, Unavailable
-from nokv.local.cluster import LocalCluster
+from nokv.local.advice import RESTORE_SITE, for_machines, for_site
+from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord
 from nokv.local.departures import departed
+from nokv.local.readiness import connect_error
 from nokv.local.reports import ClusterStatus
 from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
@@ -35,21 +29,7 @@ __all__ = ["cluster_status", "folder_status", "settled_status"]
 
 SETTLE_S = 10.0
 POLL_S = 0.1
-
-RECOVER_MACHINE = Hint(
-    "cluster recover --db FOLDER",
-    needs=Needs.NOTHING,
-    condition="if the missing machines never come back",
-    note="on a machine that is left",
-    loses_data=True,
-)
-RECREATE_ON_MACHINE = Hint(
-    "cluster recover --db FOLDER --recreate-empty",
-    needs=Needs.NOTHING,
-    condition=RECREATE_REGIONS.condition,
-    note=RECREATE_REGIONS.note,
-    loses_data=True,
-)
+LISTEN_S = 1.0
 
 
 def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
@@ -87,20 +67,27 @@ async def folder_status(
     members = [record for record in local.records if record.name not in left]
 
     # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.
+    starting = await admin.offload(lambda: _starting_stores(local))
     if local.outside is not None:
         try:
             overview = await cluster(
-                admin.using(coordinators=local.coordinator_addresses), target=target, on_judged=on_judged
+                admin.using(coordinators=local.coordinator_addresses),
+                target=target,
+                starting=starting,
+                on_judged=on_judged,
             )
         except Unavailable as error:
             if isinstance(error, NotTrusted) or local.outside.tls_dir != OWN_FOLDER:
                 raise
             folder = SiteFolder(local.directory, local.outside.coordinators)
-            raise Unavailable(str(error), hint=f"start the machines. {folder.silence_hint}") from None
+            hint = f"start the machines. {folder.silence_hint}. After a loss: {RESTORE_SITE}"
+            raise Unavailable(str(error), hint=hint) from None
         payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
         if local.promotion is None:  # A directory that has joined does not know how the other machines are run.
-            is_site = local.outside.tls_dir == OWN_FOLDER
-            payload["next"] = aimed((_for_machines(hint, is_site=is_site) for hint in payload["next"]), target)
+            if local.outside.tls_dir == OWN_FOLDER:
+                payload["next"] = aimed(for_site(payload["next"], payload["meta_roots"], payload["stores"]), target)
+            else:
+                payload["next"] = aimed(for_machines(payload["next"]), target)
     elif local.role("coordinator"):
         overview = await cluster(
             admin.using(coordinators=local.coordinator_addresses),
@@ -108,6 +95,7 @@ async def folder_status(
             meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
             stopped={record.id for record in local.role("store") if not record.is_running},
+            starting=starting,
             on_judged=on_judged,
         )
         payload = {**payload, **overview}
@@ -126,31 +114,27 @@ async def folder_status(
         if runs:  # The machine has left its cluster, so its processes only have to be stopped.
             advice = [Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")]
     elif runs:
-        starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
+        down = [record.name for record in members if states[record.name] != "running" and _is_missed(record, payload)]
+        starts = aimed((Hint("cluster start {}", name, needs=Needs.FOLDER) for name in down), target)
         if starts:  # If a process cannot start any more, nothing serves until the cluster is converted without it.
-            advice = [*aimed(starts, target), *filter(is_conversion, advice)]
+            advice = [*starts, *filter(is_conversion, advice)]
     elif states or local.outside is None:  # A client's folder has nothing to start.
-        advice = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
+        advice = [Hint("cluster up --detach", needs=Needs.FOLDER, target=target)]
         if local.outside is None:
             payload["problems"] = ["no process of this cluster runs"]
     payload["next"] = advice
     return payload
 
 
-def _for_machines(command: Hint, *, is_site: bool) -> Hint:
-    """Replace advice about single servers, if `nokv cluster up` runs the machines, or `init` has prepared them."""
-    if is_site and command == NEW_STORE:
-        return Hint("cluster add SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine")
-    if is_site and command.words in (RECOVER_ROOT.words, RECOVER_REGIONS.words):
-        return RECOVER_MACHINE
-    if is_site and command.words == RECREATE_REGIONS.words:
-        return RECREATE_ON_MACHINE
-    if is_site and command.condition == IF_LOST and not is_conversion(command):
-        return Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=IF_LOST)
-    if command.note == START_IT:
-        where = "on the machine that does not answer; if it runs, read the logs there"
-        return Hint("cluster up --db FOLDER", needs=Needs.NOTHING, note=where)
-    return command
+def _starting_stores(local: LocalCluster) -> dict[int, str]:
+    """Return the logs of the folder's stores whose processes run and do not listen yet, by their ids."""
+    running = [record for record in local.role("store") if record.is_running]
+    return {record.id: record.log for record in running if connect_error(record.address, LISTEN_S)}
+
+
+def _is_missed(record: ProcessRecord, status: ClusterStatus) -> bool:
+    """Return True if a process that does not run has died, or if the cluster has a problem while it is stopped."""
+    return record.state == "dead" or (bool(status["problems"]) and record.role != DASHBOARD)
 
 
 def settled_status(local: LocalCluster) -> ClusterStatus:

@@ -54,6 +54,7 @@ __all__ = [
     "roots_out_of_reach",
     "store_facts",
     "store_status",
+    "voting_roots",
 ]
 
 DAY_S = 86_400
@@ -118,6 +119,10 @@ class RootFacts:
     knows_leader: bool = False
     standing: str = ""  # "voter", "learner", or the state that keeps it from taking part
     reason: str = ""  # the explanation of `standing`
+    is_invited: bool = False  # True if the rooted log expects it to join, as it does after a recovery
+    has_log: bool = True  # False if it has answered that it has none
+    term: int = 0
+    voters: frozenset[int] = frozenset()  # the node ids of the voters, as far as it knows
 
     def update(self, answer: RootStatusResponse) -> None:
         self.answer = answer
@@ -125,6 +130,9 @@ class RootFacts:
         self.knows_leader = bool(answer.leader_id)
         self.standing = answer.standing
         self.reason = answer.reason
+        self.has_log = answer.last_term > 0
+        self.term = answer.term
+        self.voters = frozenset(member.node_id for member in answer.members if member.voter)
 
 
 @dataclass(slots=True)
@@ -150,6 +158,7 @@ class StoreFacts:
     stall: str = ""  # the reason why its event loop stands still, if it has reported one
     sends_heartbeats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
+    starting_log: str = ""  # the path of its log, if its process runs on this machine and does not listen yet
     overloaded: bool = False
     unserved: tuple[Region, ...] = ()  # the ranges whose data it keeps without serving them
     catch_up: CatchUpProgress = field(default_factory=CatchUpProgress)
@@ -498,6 +507,15 @@ def store_facts(view: StoreView) -> StoreFacts:
     )
 
 
+def voting_roots(roots: list[RootFacts]) -> list[RootFacts]:
+    """Return the meta-roots that count for a majority. The others have yet to join, or to catch up."""
+    leaders = [root for root in roots if root.leads and root.voters and not root.is_invited]
+    if not leaders:
+        return [root for root in roots if not root.is_invited]
+    voters = max(leaders, key=lambda root: root.term).voters
+    return [root for root in roots if root.node_id in voters]
+
+
 def roots_out_of_reach(facts: Facts) -> bool:
     """Return True if the meta-roots seem to be on a network that is unreachable from here.
 
@@ -505,13 +523,14 @@ def roots_out_of_reach(facts: Facts) -> bool:
     coordinator notices a loss only after some seconds, so two signs count against it: a meta-root that answers and
     knows no leader, and a store that is silent on the machine of a silent meta-root.
     """
-    silent = [host_of(root.address) for root in facts.meta_roots if root.error]
+    voting = voting_roots(facts.meta_roots)
+    silent = [host_of(root.address) for root in voting if root.error]
     if any(not root.error and not root.knows_leader for root in facts.meta_roots):
         return False
     down = [store for store in facts.stores.values() if store.error and not store.sends_heartbeats]
     if any(host_of(store.address) in silent for store in down):
         return False
-    return 2 * len(silent) >= len(facts.meta_roots) and any(c.degraded == "healthy" for c in facts.coordinators)
+    return 2 * len(silent) >= len(voting) and any(c.degraded == "healthy" for c in facts.coordinators)
 
 
 def _hosted(stores: list[StoreFacts]) -> list[Region]:
@@ -575,8 +594,13 @@ async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *,
             facts.sizes = {route.region.region_id: route.size for route in view.routes}
             facts.loads = {route.region.region_id: route.load for route in view.routes}
             break
-    if named := next((view.roots() for _, view in answers if view is not None and view.roots()), None):
-        facts.meta_roots = [RootFacts(number, named[number]) for number in sorted(named)]
+    # A coordinator that has no news from the meta-roots may list those of long ago.
+    views.sort(key=lambda view: (not view.status.lease_holder, view.status.view.degraded != "healthy"))
+    if named := next((view.status.meta_roots for view in views if view.roots()), None):
+        facts.meta_roots = [
+            RootFacts(root.node_id, root.address, is_invited=root.peer_id > root.node_id and not root.directory)
+            for root in sorted(named, key=lambda root: root.node_id)
+        ]
 
 
 async def _ask_coordinator(admin: Admin, address: str, timeout_s: float | None = None) -> _Answer:

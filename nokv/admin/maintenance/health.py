@@ -19,9 +19,18 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from nokv.admin.maintenance.conversion import convert_without, missing_members
-from nokv.admin.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
+from nokv.admin.maintenance.facts import (
+    Facts,
+    OperationFacts,
+    RootFacts,
+    StoreFacts,
+    expiring_clients,
+    lease_reporter,
+    voting_roots,
+)
 from nokv.api.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.cluster.control import NEWEST_FORMAT
+from nokv.cluster.coordinator.placement import host_of
 from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.rpc.region import Peer, PeerRole, Region
 
@@ -32,9 +41,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "IF_LOST",
+    "NEW_META_ROOT",
     "NEW_STORE",
+    "REBUILD_ROOT",
     "RECOVER_REGIONS",
     "RECOVER_ROOT",
+    "RECREATE_REGIONS",
+    "RESTORE",
     "START_IT",
     "Finding",
     "Severity",
@@ -53,8 +66,12 @@ LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
 ALIKE_MAX = 3
 """Maximum number of problems that differ only in their numbers. More of them are counted in one line."""
-SLOW_MS_MAX = 300_000
+SLOW_MS_MAX = 30_000
 """A store whose calls time out may be merely slow, until it has sent no heartbeat for this long."""
+STALL_MS_MAX = 300_000
+"""The same limit for a store that keeps reporting why it stands still."""
+META_ROOTS = 3
+"""The smallest number of meta-roots that survives the loss of one."""
 
 DEGRADED = {
     "coordinator-degraded": "no holder of the lease is known to {}",
@@ -99,11 +116,26 @@ RECOVER_ROOT = Hint(
     note="take the one with the highest revision",
     loses_data=True,
 )
+REBUILD_ROOT = Hint(
+    "root recover --workdir NEW_DIR --addr HOST:PORT --store ID=HOST:PORT",
+    needs=Needs.CERTIFICATE,
+    condition="if no directory of a meta-root is left",
+    note="name every store",
+    loses_data=True,
+)
+RESTORE = Hint(
+    "backup restore REPOSITORY --workdir NEW_DIR",
+    needs=Needs.NOTHING,
+    condition="if every disk with the data is lost",
+    note="`nokv migrate run` makes a new cluster of it",
+)
+NEW_META_ROOT = Hint("root member add ID=HOST:PORT", note="prints the command that starts it")
 _READVERTISE = Hint(
     "coordinator --advertise-addr HOST:PORT ...",
     needs=Needs.NOTHING,
     note="restart it with an address that all can reach",
 )
+_IF_UNCOVERED = (Hint("regions"), Hint("root log"), RECREATE_REGIONS)
 _SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
 
 
@@ -196,13 +228,14 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[
     renew = Hint("cert issue CA NAME --renew", needs=Needs.NOTHING)
     findings = [
         *_judge_format(facts),
-        *_judge_meta_roots(facts.meta_roots),
+        *_judge_meta_roots(facts),
+        *_judge_root_count(facts),
         *_judge_coordinators(facts),
         *_judge_stores(facts),
         *_judge_probes(facts),
         *(Finding(Severity.WARNS, text, [renew]) for text in facts.certificates),
         *_judge_replicas(facts, voters),
-        *(Finding(Severity.WARNS, text, [Hint("regions"), Hint("root log")]) for text in facts.coverage),
+        *(Finding(Severity.WARNS, text, _IF_UNCOVERED) for text in facts.coverage),
     ]
     return sorted(_count_alike(findings), key=lambda finding: finding.severity)
 
@@ -247,31 +280,62 @@ def _judge_format(facts: Facts) -> Iterator[Finding]:
         yield Finding(Severity.STOPS, text, [command], is_cause=True)
 
 
-def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
+def _judge_meta_roots(facts: Facts) -> Iterator[Finding]:
     """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
+    roots = facts.meta_roots
     if not roots:
         return
+    voting = voting_roots(roots)
     silent = [root for root in roots if root.error]
-    non_voting = [root for root in roots if not root.error and not _votes(root)]
+    non_voting = [root for root in roots if not root.error and not (_votes(root) and root in voting)]
     causes = [f"{_listed([_name(root) for root in silent])} {_does_or_do(silent)} not answer"] if silent else []
-    causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in non_voting]
+    causes += [f"{_name(root)} does not vote ({_why_no_vote(root)})" for root in non_voting]
     details = [Hint("root status")]
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
-    spare = _spare(len(roots), len(silent) + len(non_voting))
+    spare = _spare(len(voting), sum(root in silent or root in non_voting for root in voting))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
-        # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
-        gone = len(silent) + sum(root.standing == "lost" for root in non_voting)
-        recover = [RECOVER_ROOT] if _spare(len(roots), gone) < 0 else []
-        yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
+        yield Finding(Severity.STOPS, text, [*starts, *details, *_root_recoveries(facts, voting)], is_cause=True)
         return
     if causes:
         text = f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}"
-        yield Finding(Severity.WEAKENS, text, starts or details, is_cause=True)
+        # A member that is awaited since a recovery would otherwise be missed forever.
+        awaited = [root for root in silent if root not in voting]
+        removals = [Hint("root member remove {}", root.node_id, condition=IF_LOST) for root in awaited]
+        yield Finding(Severity.WEAKENS, text, [*starts, *removals] or details, is_cause=True)
     if not any(root.leads for root in roots):
         text = "the meta-roots are electing a leader: changes of the cluster wait for it"
         yield Finding(Severity.WEAKENS, text, details)
+
+
+def _why_no_vote(root: RootFacts) -> str:
+    return root.reason or ("it has not joined the others yet" if _votes(root) else root.standing)
+
+
+def _root_recoveries(facts: Facts, voting: list[RootFacts]) -> list[Hint]:
+    """Return the ways out for meta-roots without a majority. There are none if they can get one by themselves."""
+    # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
+    gone = [root for root in voting if root.error or root.standing == "lost" or not root.has_log]
+    is_founding = all(root.error or root.standing == "founding" for root in voting) and not facts.stores
+    if _spare(len(voting), len(gone)) >= 0 or (is_founding and not all(root.error for root in voting)):
+        return []
+    if len(gone) < len(voting):
+        return [RECOVER_ROOT]
+    hints = [RECOVER_ROOT, REBUILD_ROOT] if any(root.has_log for root in voting) else [REBUILD_ROOT]
+    has_data = any(store.regions or store.waiting or store.unserved for store in facts.stores.values())
+    return hints if has_data else [*hints, RESTORE]
+
+
+def _judge_root_count(facts: Facts) -> Iterator[Finding]:
+    """Yield a warning if coordinators run on enough machines to survive the loss of one, and the meta-roots do not."""
+    addresses = (address for c in facts.coordinators if c.holds for address in c.peers)
+    machines = {host_of(address) for address in addresses} & {host_of(store.address) for store in facts.members()}
+    count = len(facts.meta_roots)
+    if 0 < count < META_ROOTS <= len(machines):
+        roots = "one meta-root" if count == 1 else f"{count} meta-roots"
+        text = f"the cluster has {len(machines)} machines, but only {roots}: it needs {META_ROOTS} to survive a loss"
+        yield Finding(Severity.WARNS, text, [NEW_META_ROOT])
 
 
 def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
@@ -372,7 +436,7 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
         )
         start = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
         recover = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
-        yield Finding(Severity.WARNS, text, [start, recover])
+        yield Finding(Severity.WARNS, text, [start, recover, RESTORE])
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms)
     for store in members:
@@ -407,11 +471,14 @@ def _progress(catch_up: CatchUpProgress) -> str:
 
 
 def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
-    """Return True if the call to the store has merely timed out. No advice may then treat the store as lost."""
+    """Return True if the call to the store has merely timed out, or it is starting. No advice may then call it lost."""
+    if store is not None and store.starting_log:
+        return True
     if store is None or not store.timed_out:
         return False
-    is_long_silent = store.heard_ms > 0 and now_ms - store.heard_ms > SLOW_MS_MAX
-    return not is_long_silent
+    # A coordinator that has never heard the store counts from its own start.
+    silent_ms = now_ms - store.heard_ms if store.heard_ms else store.silent_ms or 0
+    return silent_ms <= (STALL_MS_MAX if store.stall else SLOW_MS_MAX)
 
 
 def _is_silent(store: StoreFacts) -> bool:
@@ -430,7 +497,11 @@ def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
     inspect = _inspection(store)
     since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
     may_be_slow = _may_be_slow(store, now_ms)
-    if store.stall:
+    start = Hint("serve --store-id {} ...", store.store_id, needs=Needs.NOTHING, note=START_IT)
+    if store.starting_log:
+        text = f"{name} is starting, and writes its progress to {store.starting_log}"
+        commands = [_inspection(store, "once it has started")]
+    elif store.stall:
         text = f"{name} stands still: {store.stall}"
         rebuild = Hint("store replace {}", store.store_id, condition="if it does not recover")
         commands = [inspect if may_be_slow else rebuild]
@@ -450,11 +521,10 @@ def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
             )
             commands.append(_SHOW_LOAD)
     elif may_be_slow:
-        text = f"{name} is silent{since}: it may be overloaded, paused or cut off"
-        commands = [inspect, _SHOW_LOAD]
+        text = f"{name} is silent{since}: it may be switched off, paused or cut off"
+        commands = [inspect, start]
     else:
         text = f"{name} is silent{since}"
-        start = Hint("serve --store-id {} ...", store.store_id, needs=Needs.NOTHING, note=START_IT)
         commands = [start, Hint("store replace {}", store.store_id, condition=IF_LOST)]
     return Finding(Severity.WEAKENS, text, commands, is_cause=True)
 
@@ -670,7 +740,8 @@ def _judge_voters(
     if not present and _is_nowhere(region, facts):
         lost = "no majority, and no copy on any store that runs"
         text, several = f"{name} has {lost}: {absent}", f"have {lost}: {all_absent}"
-        return _RegionFinding(Severity.STOPS, text, several, f"have {lost}", (RECOVER_REGIONS, RECREATE_REGIONS))
+        remedies = (RECOVER_REGIONS, RECREATE_REGIONS, RESTORE)
+        return _RegionFinding(Severity.STOPS, text, several, f"have {lost}", remedies)
     lost = "no majority and cannot be written"
     advice = "if they never come back: nokv region recover"
     text, several = f"{name} has {lost}: {absent}; {advice}", f"have {lost}: {all_absent}; {advice}"

@@ -131,6 +131,7 @@ class Recovery:
         """
         evidence = await self._evidence(admin)
         regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
+        regions += _uncovered(regions)
         chosen: list[Region] = []
         gone: list[Region] = []
         skipped: dict[int, PreconditionFailed] = {}
@@ -176,7 +177,7 @@ class Recovery:
         lacks = []
         for region in regions:
             share = "only a part of the keys" if self.sources(region) else "no replica"
-            lacks.append(f"{share} of region {region.region_id}")
+            lacks.append(f"{share} of {f'region {region.region_id}' if region.peers else 'a range without a region'}")
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
         if not stores:
@@ -191,7 +192,9 @@ class Recovery:
             needs=Needs.NOTHING,
             condition=condition,
             loses_data=True,
-        ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
+        )
+        named = [word for region in regions for word in ("--region", region.region_id)]
+        hint = hint.followed_by([*(named if all(region.peers for region in regions) else ["--all"]), *self._options])
         return NoCopyLeft(f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint)
 
     async def carry_out(self, admin: Admin, plan: RecoveryPlan) -> None:
@@ -397,7 +400,17 @@ class Recovery:
         version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
         voter = replace(own, role=PeerRole.VOTER)
         epoch = RegionEpoch(conf_version, version)
-        return Region(region.region_id, region.start_key, region.end_key, epoch, (voter,), boundary=region.boundary)
+        region_id = region.region_id or await admin.coordinator(plan.state.holder).alloc_id()
+        return Region(region_id, region.start_key, region.end_key, epoch, (voter,), boundary=region.boundary)
+
+
+def _uncovered(regions: Sequence[Region]) -> list[Region]:
+    """Return a region without an id or members for each range that none of `regions` covers.
+
+    A rooted log that was rebuilt from some of the stores has such ranges. One without any region is merely new.
+    """
+    holes = without(key_ranges([Region(0)]), key_ranges(regions)) if regions else []
+    return [Region(0, start, end) for start, end in holes]
 
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:

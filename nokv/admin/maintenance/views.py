@@ -6,7 +6,7 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, cast
 
 from nokv.admin.core.admin import FAILOVER_S, Admin
@@ -42,17 +42,20 @@ async def cluster(
     meta_roots: dict[int, str] | None = None,
     target: Target | None = None,
     stopped: Collection[int] = (),
+    starting: Mapping[int, str] | None = None,
     on_judged: Callable[[Facts, Health], None] | None = None,
 ) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers and `stores` was not given. `target` names the cluster in the suggested
-    commands. `stopped` has the ids of the stores whose processes are known to have ended. `on_judged` receives
-    everything from which the overview is made.
+    commands. `stopped` has the ids of the stores whose processes are known to have ended, and `starting` the logs of
+    those that run and do not listen yet. `on_judged` receives everything from which the overview is made.
     """
     target = target or Target(",".join(admin.coordinators), str(admin.tls.directory or "") if admin.tls else "")
     facts = await gather(admin, stores, meta_roots, probe=True, stopped=stopped, all_coordinators=stores is None)
+    for store in facts.stores.values():
+        store.starting_log = (starting or {}).get(store.store_id, "") if store.error and not store.timed_out else ""
     health = judge(facts, target)
     if on_judged is not None:
         on_judged(facts, health)

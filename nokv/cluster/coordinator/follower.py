@@ -20,6 +20,7 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.ports import RootLog, TailUpdate
 from nokv.env.ports import Clock
 from nokv.errors import (
+    NoKVError,
     Unavailable,
 )
 
@@ -94,6 +95,17 @@ class LogFollower:
         if self.is_cut_off(self._clock.monotonic_ns()):
             return CatchUp.STALLED
         return CatchUp.CATCHING_UP if self.view.lag else CatchUp.CURRENT
+
+    async def is_ahead_of_log(self) -> bool:
+        """Return True if the view has stalled because the leader's log ends before it, as only a recovery can cause."""
+        if self.catch_up() is not CatchUp.STALLED:
+            return False
+        seen = self.view.served.revision
+        try:
+            state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=1.0)
+        except NoKVError:
+            return False  # The view has stalled because no leader answers.
+        return state.last.revision < seen
 
     async def ensure(
         self,

@@ -10,6 +10,7 @@ this coordinator is dead, so its lease is taken over without waiting.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -27,7 +28,7 @@ from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.node import LocalRoot
 from nokv.cluster.metaroot.ports import RootLog
 from nokv.cluster.metaroot.server import ROOT_SERVICE, RootConfig, RootServer, ServerPorts
-from nokv.errors import UsageError
+from nokv.errors import MemberRefused, UsageError
 from nokv.pb import coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.folder import SiteFolder
 from nokv.rpc.service import add_common_services
@@ -40,6 +41,8 @@ __all__ = ["CoordinatorConfig", "CoordinatorServer"]
 
 INNER_ROOT_ID = 1
 """The node id of the single meta-root that runs inside a coordinator with a `workdir`."""
+CHECK_LOG_S = 2.0
+"""The interval at which a coordinator without news from the meta-roots checks whether they have been recovered."""
 
 
 @dataclass(slots=True)
@@ -108,6 +111,9 @@ class CoordinatorServer:
         self.address = config.address
         self.node: CoordinatorNode | None = None
         self.root_server: RootServer | None = None
+        self.refusal: MemberRefused | None = None
+        """The reason why this process must end. The `refused` event is set along with it."""
+        self.refused = asyncio.Event()
         self._ports = ports if ports is not None else ServerPorts()
         self._root: RootLog | None = None
         self._server: Any = None
@@ -187,9 +193,23 @@ class CoordinatorServer:
         # 3. Answer requests before competing for the lease, because its holder must be reachable.
         await self._server.start()
         self.node.start()
+        self.node.run_beside(self._end_after_recovery)
         if discovery is not None:
             self.node.run_beside(discovery.run)
             self.node.run_beside(partial(introduce_forever, self.node, ports.dial))
+
+    async def _end_after_recovery(self) -> None:
+        """Ask for the end of this process once the log is shorter than its view.
+
+        The lease and the allocators remember positions in the lost log too, and a new process forgets them all.
+        """
+        assert self.node is not None
+        while not await self.node.follower.is_ahead_of_log():
+            await asyncio.sleep(CHECK_LOG_S)
+        message = "the meta-roots have been recovered, and this coordinator has seen events that are lost"
+        self.refusal = MemberRefused(message, hint="start it again")
+        self.refused.set()
+        await asyncio.Event().wait()
 
     async def stop(self) -> None:
         """Release the lease, so that a successor need not wait, and stop the server. It is safe to call this again."""

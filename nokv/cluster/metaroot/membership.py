@@ -68,6 +68,8 @@ It is shorter than an offer of the lease (nokv/cluster/coordinator/fitness.py), 
 it."""
 STRANDED_APPENDS = 3
 """Minimum number of redirected appends in that time."""
+MET_MAX = 32
+"""Maximum number of meta-roots whose addresses are remembered only because they have called."""
 _NO_ID_HINT = "it gets one when it is founded or converted; `nokv status` names the members that this waits for"
 
 log = logging.getLogger("nokv.metaroot")
@@ -187,13 +189,25 @@ class MemberNode:
             announcing.cancel()
 
     async def _announce(self) -> None:
-        """Tell every other member this incarnation. It is a task of its own, because a silent member takes long."""
+        """Tell every other member this incarnation. It is a task of its own, because a silent member takes long.
+
+        The answers also reveal a recovery, which members that still form a majority of the old log would never notice.
+        """
         while True:
             try:
-                await self._ask(self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time()))
+                uninformed = self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time())
+                reports = await self._ask(uninformed)
+                if self._driver.takes_part and any(map(self._has_successor_in, reports)):
+                    self._abandon_identity("the cluster has been recovered without it, or has replaced it")
+                    self._wakeup.set()
             except NoKVError as error:  # for example, no address of these members is known yet
                 log.debug("the announcement has to wait: %s", error)
             await asyncio.sleep(self._driver.announcement_pause_s(asyncio.get_running_loop().time()))
+
+    def _has_successor_in(self, report: Report) -> bool:
+        """Return True if the report's log expects this member under a newer peer id than it has."""
+        entry = report.roots.get(self._node.node_id)
+        return entry is not None and bool(entry.address) and entry.peer_id > self._driver.record.peer_id
 
     def waits_for(self) -> str:
         """Return "" if this member votes and has caught up, and otherwise the reason why not."""
@@ -270,7 +284,10 @@ class MemberNode:
             return
         driver, others, loop = self._driver, self._host.others(), asyncio.get_running_loop()
         asked_s = loop.time()
-        answers = await self._statuses(others)
+        # A meta-root that was created by a recovery is unknown here until it calls. It counts only if it has invited
+        # this member, because it is no part of the majority that an old log needs.
+        answers = await self._statuses(sorted({*others, *self._node.met}))
+        answers = [one for one in answers if one.node_id in others or self._has_successor_in(report_from_pb(one))]
         try:
             _refuse_earlier(answers)
         except MemberRefused as error:
@@ -344,7 +361,11 @@ class MemberNode:
 
     async def request_peer_id(self) -> int:
         """Ask the leader for a peer id for an empty log. `MembershipDriver.rejoin` calls this and the next two."""
-        async with self._client(self._known_nodes()) as client:
+        # After a recovery, the members that have missed it may still have a leader, which must not be asked.
+        inviting = filter(self._has_successor_in, await self._ask(self._known_nodes()))
+        peer_ids = {report.node_id: report.roots[self._node.node_id].peer_id for report in inviting}
+        newest = [node_id for node_id in peer_ids if peer_ids[node_id] == max(peer_ids.values())]
+        async with self._client(newest or self._known_nodes()) as client:
             granted = await client.join(self._own_entry(), empty=True)
         await self._host.finish_checkpoint()  # A checkpoint of the old log must not appear beside the new log.
         return granted.peer_id
@@ -438,7 +459,8 @@ class MemberNode:
 
     def met(self, node_id: int, address: str, directory: str, incarnation: int) -> None:
         """Note what a member says of itself. It may have moved while there was no leader to record its address."""
-        if node_id in self._known_nodes():
+        is_new_member = incarnation and node_id != self._node.node_id and len(self._node.met) < MET_MAX
+        if node_id in self._known_nodes() or is_new_member:
             self._node.met[node_id] = address
             self._driver.met(node_id, directory, incarnation)
 
@@ -492,10 +514,10 @@ class MemberNode:
 
     # -- asking others ------------------------------------------------------------------------------------------------
     def _known_nodes(self) -> list[int]:
-        """Return every other node that may know the leader: voters, recorded members and configured peers."""
+        """Return every other node that may know the leader: voters, recorded members, configured peers and callers."""
         node = self._node
         known = {node_id for node_id, root in node.machine.state.roots.items() if root.address}
-        return sorted({*self._host.others(), *known, *node.configured} - {node.node_id})
+        return sorted({*self._host.others(), *known, *node.configured, *node.met} - {node.node_id})
 
     @asynccontextmanager
     async def _client(self, nodes: Sequence[int]) -> AsyncIterator[RootClient]:
@@ -639,6 +661,8 @@ class MemberNode:
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """As the leader, record the new address of a member or, if `empty`, give it a peer id for an empty log."""
         node = self._node
+        if self._driver.must_rejoin:
+            raise Busy(f"meta-root {node.node_id} is being rebuilt itself")
         await node.barrier()
         if not await self._ensure_cluster_id():
             raise Busy("no meta-root can be rebuilt before the cluster has an id", hint=_NO_ID_HINT)
@@ -695,16 +719,17 @@ class MemberNode:
         state = node.machine.state
         known = state.roots.get(node_id)
         is_member = known is not None and bool(known.address)
+        in_group = {node_of(peer_id) for peer_id in node.peers}
         async with self._changing:
             if action == "remove":
                 if known is None or not is_member:
                     raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member list")
                 return await self._remove(known, dry_run=dry_run)
 
-            # Only a member can be replaced, and only an id that is no member can be added.
+            # Only a member can be replaced, and only an id that has not joined can be added.
             if action not in ("add", "replace") or not node_id:
                 raise UsageError(f"{action} {node_id}: add, replace or remove a meta-root by its id")
-            if action == "add" and is_member:
+            if action == "add" and is_member and node_id in in_group:
                 raise PreconditionFailed(f"meta-root {node_id} is a member already", hint="nokv root member replace")
             if action == "replace" and not is_member:
                 raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member add")
@@ -716,11 +741,14 @@ class MemberNode:
             peer_id = node_id
             if known is not None:  # A replacement gets its new peer id only when it joins.
                 peer_id = known.peer_id if is_member else next_peer_id(known.peer_id)
-            event = RootJoined(RootPeer(node_id, peer_id, address, directory=""))
+            # An invitation gives way to another one for its address.
+            invited = (root for root in state.roots.values() if root.node_id not in {node_id, *in_group})
+            events: list[RootEvent] = [RootLeft(root.node_id) for root in invited if root.address == address]
+            events.append(RootJoined(RootPeer(node_id, peer_id, address, directory="")))
             if dry_run:
-                state.validate([event])
+                state.validate(events)
                 return f"meta-root {node_id} at {address} could join"
-            await node.append([event])
+            await node.append(events)
         return f"meta-root {node_id} at {address} may join now, with an empty directory"
 
     async def _live_peers(self) -> set[int]:

@@ -1,7 +1,10 @@
 """Offline recovery of the rooted log after a majority of the meta-roots has lost its data. An operator starts it.
 
-- `recover` makes one surviving directory the only member. Its whole log counts, including uncommitted entries.
+- `recover` makes one surviving directory the only voter. Its whole log counts, including uncommitted entries.
 - `rebuild` needs no surviving directory. It takes the regions from the stores, and keeps the cluster id.
+
+The other members stay in the log as *invitations*, which name a newer peer id and no directory. They do not count for a
+majority, but the status misses them, and each rejoins by itself when it starts with an empty or an old directory.
 
 Events that only the lost members had are gone. The fences therefore jump above any value that those events could have
 allowed, and the coordinators' open era ends (`TruthRecovered`). A *fence* is the bound below which a coordinator may
@@ -10,7 +13,7 @@ hand out ids or timestamps, and an *era* is the tenure of one coordinator as the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -29,12 +32,18 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.cluster.metaroot.machine import RootMachine
 from nokv.cluster.metaroot.wire import RootBatch, encode_batch, encode_checkpoint
-from nokv.cluster.multiraft.membership.decide import next_peer_id
-from nokv.cluster.multiraft.membership.directory import MemberRecord, read_member, write_member
+from nokv.cluster.multiraft.membership.decide import NODE_BITS
+from nokv.cluster.multiraft.membership.directory import (
+    Incarnations,
+    MemberRecord,
+    read_member,
+    write_incarnations,
+    write_member,
+)
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.raft.types import ConfState
 from nokv.cluster.timestamps import compose
-from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, read_mode, write_mode
 from nokv.env.ports import Files
 from nokv.errors import Locked, PreconditionFailed
 from nokv.rpc.region import Region, RegionState, Store
@@ -45,6 +54,12 @@ IDS_AHEAD = 1 << 20
 """How far a recovery raises the fence of the ids."""
 TIMESTAMPS_AHEAD = compose(60_000)
 """One minute. A coordinator with a correct clock never issues timestamps further ahead than this."""
+REJOINS_AHEAD = 16
+"""How often a member may have rejoined in the events that are lost."""
+GENERATIONS_BEGIN_MS = 1_577_836_800_000
+"""The start of 2020. The generation of a recovery is at least the number of minutes since then."""
+GENERATION_BY_CLOCK_MAX = (1 << (64 - NODE_BITS)) - (1 << 20)
+"""A clock that is far ahead leaves this much room for later generations."""
 EVENTS_PER_ENTRY = 8
 """The largest events are regions with 64 KiB bounds, and an entry is limited to 1 MiB."""
 AUTHOR = "nokv root recover"
@@ -129,7 +144,7 @@ def _opened(workdir: str, files: Files) -> Iterator[RaftLog]:
 
 
 def recover(workdir: str, files: Files, *, address: str = "", directory: str, time_ms: int) -> RootMachine:
-    """Make the stopped meta-root in `workdir` the only member. `directory` is a new random id. Safe to repeat."""
+    """Make the stopped meta-root in `workdir` the only voter. `directory` is a new random id. Safe to repeat."""
     record = read_mode(workdir, files)
     if record.role != "meta-root":
         raise PreconditionFailed(f"{workdir} does not belong to a meta-root")
@@ -144,17 +159,20 @@ def recover(workdir: str, files: Files, *, address: str = "", directory: str, ti
         advance(group, machine, restored.membership, last)
         term = max(group.hard_state.term, group.term(last)) + 1
 
-        # 2. Continue under a new peer id, without the other members, and above the old fences.
+        # 2. Continue under a new peer id, without the other voters, and above the old fences.
         state = machine.state
         member = read_member(workdir, files)
         known = state.roots.get(node_id)
-        peer_id = next_peer_id(max(member.peer_id if member else node_id, known.peer_id if known else node_id))
+        peer_ids = [member.peer_id if member else node_id, *(root.peer_id for root in state.roots.values())]
+        generation = _generation(max(peer_ids) >> NODE_BITS, time_ms)
+        peer_id = _peer_id(node_id, generation)
         address = address or (known.address if known is not None else "")
         if not address:
             raise PreconditionFailed("the log does not say where this meta-root listens", hint="--addr HOST:PORT")
         events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(directory)]
-        events.append(RootJoined(RootPeer(node_id, peer_id, address, directory)))
-        events += [RootLeft(other) for other, root in sorted(state.roots.items()) if other != node_id and root.address]
+        others = {other: root.address for other, root in state.roots.items() if root.address}
+        events += [RootLeft(other) for other in others if other != node_id and others[other] == address]
+        events += _members(RootPeer(node_id, peer_id, address, directory), others, generation)
         events.append(_fences(state.id_fence, state.tso_fence, time_ms))
         _start_new_log(
             workdir, files, raftlog, machine, events, MemberRecord(directory, peer_id), term, last + 1, time_ms
@@ -172,24 +190,30 @@ def rebuild(
     cluster_id: str,
     directory: str,
     time_ms: int,
+    others: Mapping[int, str] | None = None,
 ) -> RootMachine:
-    """Create a new rooted log in the empty `workdir`, with the existing cluster's id, stores and regions."""
+    """Create a new rooted log in the empty `workdir`, with the existing cluster's id, stores and regions.
+
+    `others` has the addresses of the lost meta-roots, which may rejoin. An interrupted call can be repeated.
+    """
     # 1. Check the reports, and claim the directory.
     surveyed = survey(reports)
     if surveyed.silent_stores:
         raise PreconditionFailed(f"stores {surveyed.silent_stores} hold replicas too: name them, even if they are down")
     files.makedirs(workdir)
-    if read_mode(workdir, files).mode != STANDALONE or files.listdir(workdir):
-        raise PreconditionFailed(f"{workdir} is not empty")
-    write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
+    claim = ModeRecord(CLUSTER, store_id=node_id, role="meta-root")
+    if read_mode(workdir, files) != claim:
+        if files.listdir(workdir):
+            raise PreconditionFailed(f"{workdir} is not empty")
+        write_mode(workdir, claim, files)
 
-    # 2. Describe the cluster in events. The only meta-root is a founder, so its peer id is its node id.
+    # 2. Describe the cluster in events. The generation of the lost log is unknown, and may be ahead of the clock.
     # A coordinator converts the cluster, unless a store knows that this has happened already.
     is_converted = any(report.is_converted for report in reports)
-    events: list[RootEvent] = [
-        ClusterNamed.newest(cluster_id) if is_converted else ClusterNamed(cluster_id),
-        RootJoined(RootPeer(node_id, node_id, address, directory)),
-    ]
+    generation = _generation(0, time_ms) + 4 * REJOINS_AHEAD
+    own = RootPeer(node_id, _peer_id(node_id, generation), address, directory)
+    events: list[RootEvent] = [ClusterNamed.newest(cluster_id) if is_converted else ClusterNamed(cluster_id)]
+    events += _members(own, others or {}, generation)
     for report in reports:
         store = report.store
         events.append(StoreJoined(store))
@@ -199,14 +223,44 @@ def rebuild(
 
     # 3. Raise the fences above every id and timestamp that the stores know, and write the log.
     with _opened(workdir, files) as raftlog:
+        if raftlog.has_group(ROOT_GROUP_ID):
+            raise PreconditionFailed(f"{workdir} is not empty: it has a rooted log")
+        # Until the log exists, this mark lets a server set the checkpoint aside, instead of taking it for damage.
+        CheckpointFiles(f"{workdir}/root", files).set_aside()
+        write_member(workdir, MemberRecord(directory, cluster_id=cluster_id), files)
+        write_incarnations(workdir, Incarnations(behind=True), files)
         machine = RootMachine()
         ids = [report.store.store_id for report in reports] + [region.region_id for region in surveyed.regions]
         ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
         newest = max((report.newest_timestamp for report in reports), default=0)
         events.append(_fences(max(ids, default=0), newest, time_ms))
-        member = MemberRecord(directory, node_id)
+        member = MemberRecord(directory, own.peer_id)
         _start_new_log(workdir, files, raftlog, machine, events, member, INITIAL_TERM, INITIAL_INDEX + 1, time_ms)
         return machine
+
+
+def _generation(known: int, time_ms: int) -> int:
+    """Return the high bits of the peer ids after a recovery, given the highest ones that the log knows.
+
+    A member yields to a log that has a higher peer id for it. The clock only orders recoveries that know nothing of
+    each other, so that the members of the earlier one yield to the later one.
+    """
+    minutes = (time_ms - GENERATIONS_BEGIN_MS) // 60_000
+    return max(known + REJOINS_AHEAD, min(minutes, GENERATION_BY_CLOCK_MAX))
+
+
+def _peer_id(node_id: int, generation: int) -> int:
+    return generation << NODE_BITS | node_id
+
+
+def _members(own: RootPeer, others: Mapping[int, str], generation: int) -> list[RootEvent]:
+    """Return the events that record the only voter, and invite the other members."""
+    invited = [
+        RootPeer(node_id, _peer_id(node_id, generation), address, directory="")
+        for node_id, address in sorted(others.items())
+        if node_id != own.node_id and address != own.address
+    ]
+    return [RootJoined(root) for root in (own, *invited)]
 
 
 def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:
@@ -248,4 +302,5 @@ def _start_new_log(
         group.recover_applied(checkpoint.index, checkpoint.term, membership, from_snapshot=True)
     else:
         group.initialise(checkpoint.index, checkpoint.term, membership)
+    write_incarnations(workdir, Incarnations(), files)  # They describe the directory ids of the old log.
     write_member(workdir, member, files)

@@ -255,11 +255,32 @@ def test_an_interrupted_recovery_continues_and_the_addresses_come_back(
     ok(*recover)
     assert ok("get", "key", "--db=site/app", "--timeout=60").strip() == "value"
 
-    assert "does not run" in call("cluster", "add", "site", *site.hosts(2, 3), "--wait=1").stderr
+    assert "1 of 3 meta-roots up" in ok("status", "--db=site/admin")
     for number in (2, 3):
         assert site.up(number).returncode == 0
-    ok("cluster", "add", "site", *site.hosts(2, 3))
     await_health()
+    assert "3 of 3 meta-roots up" in ok("status", "--db=site/admin", "--check")
+
+
+@pytest.mark.long(ci=False)
+def test_a_machine_without_a_meta_root_rebuilds_one_and_keeps_it_through_a_new_folder(site: LoopbackSite) -> None:
+    site.init(1, 2, 3, 4)
+    for number in (1, 2, 3, 4):
+        site.up(number)
+    site.fill(b"value", 4)
+    ok("region", "move", 1, 1, 2, 4, "--db=site/admin")
+    for number in (1, 2, 3, 4):
+        ok("cluster", "down", f"--db=node-{number}")
+    for number in (1, 2, 3):
+        shutil.rmtree(f"node-{number}")
+
+    ok("cluster", "recover", "--db=node-4", f"--confirm={read_members(Path('node-4')).cluster_id}")
+    assert site.up(4).returncode == 0
+    assert ok("get", "key", "--db=site/app", "--timeout=60").strip() == "value"
+    for number in (1, 2, 3):
+        assert site.up(number).returncode == 0
+    await_health()
+    assert "4 of 4 meta-roots up" in ok("status", "--db=site/admin")
 
 
 @pytest.mark.long(ci=False)

@@ -216,6 +216,5 @@ def test_the_last_one_that_remembers_goes_on_alone(truth: Truth) -> None:
     truth.all_vote(2)
     assert truth.settled()[2]["cluster_id"] == cluster_id
     assert truth.call("audit").returncode == 0
-    truth.start(1, [1, 2, 3])  # The old member learns that it was removed.
-    assert truth.running[1].wait(60) == 4
-    truth.end(1)
+    truth.start(1, [1, 2, 3])  # The old member is rebuilt from the recovered one.
+    truth.all_vote(1, 2)

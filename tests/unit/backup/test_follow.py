@@ -730,7 +730,8 @@ def test_list_status_and_metrics_show_the_follower(data, place):
         status = json.loads(ok("status", "--db", data, "--backups", place, "--json"))
         assert status["backup_followers"]["shop"]["state"] == "following"
         assert freshness(place).followers(time.time() + SILENCE_S_MAX + 5)["shop"]["state"] == "stalled"
-    assert "PROBLEM: the follower was stopped" in ok("status", "--db", data, "--backups", place)
+    said = ok("status", "--db", data, "--backups", place)
+    assert said.startswith("PROBLEM  the changes of shop are not being backed up: the follower was stopped")
     (span,) = json.loads(ok("backup", "list", place, "--json"))["spans"]
     assert "the follower was stopped" in ok("backup", "list", place)
     found = re.findall(r'^(nokv_\w+){source="shop"} (\S+)', ok("backup", "metrics", place), re.MULTILINE)

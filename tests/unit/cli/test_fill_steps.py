@@ -6,7 +6,7 @@ import pytest
 
 import nokv
 from nokv.api.hints import Target
-from nokv.cli.commands.cluster.region_recover import _fill_steps
+from nokv.cli.losses import fill_steps
 from nokv.cluster.keyspace import family_prefix
 from tests.e2e.helpers.commands import ok
 
@@ -33,7 +33,7 @@ def raw(family_id: int, key: bytes = b"") -> bytes:
     ],
 )
 def test_a_family_is_filled_only_within_the_lost_range(emptied, exports) -> None:
-    steps = _fill_steps([emptied], Target("127.0.0.1:2379"))
+    steps = fill_steps([emptied], Target("127.0.0.1:2379"))
     found = [step for step in steps if step.words[0] == "export" and "NAME" in step.words]
     assert len(found) == len(exports)
     for step, (families, bounds) in zip(found, exports, strict=True):
@@ -46,7 +46,7 @@ def test_the_export_of_plain_keys_runs_as_it_is_printed(tmp_path, monkeypatch) -
     with nokv.open("restored") as db:
         db.put_many(dict.fromkeys([b"0", b"@ada", b"two", b"two words"], b"plain"))
         db.family("other", create=True).put(b"@bob", b"1")
-    _restore, export, _import = _fill_steps([(b"@a", b"two words")], Target("127.0.0.1:2379"))
+    _restore, export, _import = fill_steps([(b"@a", b"two words")], Target("127.0.0.1:2379"))
     ok(*export.words)
     ok("import", "lost-1.jsonl", "--db", "filled")
     assert ok("keys", "--db", "filled").split() == ['"@ada"', "two"]

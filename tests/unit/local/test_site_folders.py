@@ -15,8 +15,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, expiring_clients
-from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
-from nokv.api.hints import Target, aimed
+from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS, START_IT
+from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import UsageError, WrongCluster
 from nokv.local import status, systemd, units
 from nokv.local.cluster import LocalCluster, ProcessRecord
@@ -73,9 +73,28 @@ def test_a_folder_keeps_its_first_cluster_and_tells_its_site() -> None:
     assert learned_options("site/node-1", "meta-root") == []
 
 
+def overview(hints: list[Hint], **more: object) -> dict[str, object]:
+    return {"next": hints, "meta_roots": [], "stores": [], **more}
+
+
+def test_the_status_suggests_to_start_only_the_server_that_was_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    serve = [Hint("serve --store-id {} ...", number, needs=Needs.NOTHING, note=START_IT) for number in (1, 2)]
+    roots = [{"id": 1, "address": "10.0.0.1:2380", "state": "up"}]
+    monkeypatch.setattr(status, "cluster", AsyncMock(return_value=overview(serve, meta_roots=roots, problems=["p"])))
+    suggested = status.cluster_status(LocalCluster.load("site/admin"))["next"]
+    assert [" ".join(hint.words) for hint in suggested] == [
+        "cluster start store-1 --db node-1",
+        "cluster up --db FOLDER",
+    ]
+
+    monkeypatch.setattr(ProcessRecord, "state", property(lambda one: "stopped" if one.role == "store" else "running"))
+    suggested = status.cluster_status(plan_machine("site/node-1", {}, print))["next"]
+    assert [hint.words for hint in suggested] == [("cluster", "start", "store-1")]
+
+
 def test_the_status_of_a_site_suggests_its_own_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     by_hand = aimed([RECOVER_ROOT, RECOVER_REGIONS, RECREATE_REGIONS], Target("site/admin", "site/admin"))
-    monkeypatch.setattr(status, "cluster", AsyncMock(return_value={"next": by_hand}))
+    monkeypatch.setattr(status, "cluster", AsyncMock(return_value=overview(by_hand)))
     suggested = status.cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [(" ".join(hint.words), hint.loses_data) for hint in suggested] == [
         ("cluster recover --db FOLDER", True),
@@ -86,7 +105,7 @@ def test_the_status_of_a_site_suggests_its_own_recovery(monkeypatch: pytest.Monk
 def test_the_status_of_a_machine_that_has_left_suggests_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
     found = plan_machine("site/node-1", {}, print)
     write_members(found.directory, replace(read_members(found.directory), standing=Standing.LEFT))
-    monkeypatch.setattr(status, "cluster", AsyncMock(return_value={"next": []}))
+    monkeypatch.setattr(status, "cluster", AsyncMock(return_value=overview([])))
     assert status.cluster_status(found)["next"] == []
 
     monkeypatch.setattr(ProcessRecord, "state", property(lambda one: "dead" if one.role == "store" else "running"))

@@ -30,6 +30,7 @@ from click.core import ParameterSource
 from nokv.api.hints import Hint, Needs
 from nokv.cli.locations import use_target
 from nokv.cli.main import LazyGroup
+from nokv.cli.options import check_option
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.paths import TargetPath
 from nokv.cli.target import (
@@ -64,7 +65,7 @@ COMMANDS = {
     "add": (".cluster.site_changes:add", "Add machines to a running site."),
     "replace": (".cluster.site_changes:replace", "Replace a machine of a site, dead or alive."),
     "remove": (".cluster.site_changes:remove", "Remove a machine from a site."),
-    "recover": (".cluster.machine:recover", "Continue on this machine after a majority was lost."),
+    "recover": (".cluster.machine_recover:recover", "Continue on this machine after a majority was lost."),
     "restore": (".data.site_restore:restore", "Restore a backup into a new site."),
     "reset": (".cluster.machine:reset", "Make a folder forget its cluster, and set its data aside."),
 }
@@ -528,11 +529,12 @@ def status_text(payload: ClusterStatus) -> str:
 @click.argument("path", metavar="[DIR]", required=False, type=TargetPath())
 @db_option("directory", "coordinator", unless=("path",), note="The default is the current directory.")
 @tls_option
+@check_option
 @output_option
-def status(path: str | None, directory: str | None, coordinator: tuple[str, ...], output: str) -> None:
+def status(path: str | None, directory: str | None, coordinator: tuple[str, ...], check: bool, output: str) -> int:
     """Show the cluster's problems and their effects, then its processes or stores, its leaders and its regions.
 
-    The exit code is 5 if no coordinator answers at the given address.
+    The exit code is 5 if no coordinator answers at the given address. Other problems change it only with --check.
     """
     from nokv.admin.maintenance import views
     from nokv.local.reports import as_status
@@ -550,6 +552,7 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
     else:
         payload = cluster_status(LocalCluster.load(folder or "."), current_tls_dir())
     emit("cluster-status", payload, output, status_text)
+    return int(check and bool(payload["problems"]))
 
 
 @click.command()

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import secrets
-import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,9 +10,8 @@ import click
 
 from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name
-from nokv.cli.output import emit, output_option
-from nokv.cli.target import POSITIVE, current_admin, parse_peers, tls_option
-from nokv.errors import UsageError
+from nokv.cli.output import emit, output_option, quoted
+from nokv.cli.target import POSITIVE, current_admin, current_tls_dir, parse_peers, tls_option
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRecovery
@@ -54,54 +52,29 @@ def recover(
     dry_run: bool,
     output: str,
 ) -> None:
-    """Make one meta-root the only member. Changes that only the others knew are lost.
+    """Make one meta-root the only voter. Changes that only the others knew are lost.
 
-    Use this only if a majority of the meta-roots can never return. If none is left, give an empty --workdir and a
-    --store for every store, and the metadata is rebuilt from the stores. Afterwards, add further members with `nokv
-    root member add`.
+    Use this only if a majority of the meta-roots can never return. They rejoin by themselves when they start again. If
+    none is left, give an empty --workdir and a --store for every store, and the metadata is rebuilt from the stores.
     """
-    from nokv.admin.maintenance.lost_truth import plan_from_directory, plan_from_stores
-    from nokv.cluster.metaroot import recovery
+    from nokv.admin.maintenance.lost_truth import RootGoal, recover_root
     from nokv.env.files import OsFiles
 
-    files, now_ms = OsFiles(), time.time_ns() // 1_000_000
-    directory_id = secrets.token_hex(8)
-
-    # 1. Make the plan, from the stores or from the surviving meta-root, and have it confirmed.
-    if stores:
-        if not addr:
-            raise UsageError("a new meta-root needs an address", hint="--addr HOST:PORT")
-        reports, plan = current_admin().run(plan_from_stores, parse_peers(stores, "--store"), cluster_id)
-        plan["node_id"] = node_id
-    else:
-        plan = plan_from_directory(workdir)
-    _confirm(plan, confirm, dry_run=dry_run, output=output)
-    if dry_run:
+    goal = RootGoal(workdir, addr or "", dry_run, parse_peers(stores, "--store"), node_id, cluster_id)
+    ask = partial(_confirm, confirm=confirm, dry_run=dry_run, output=output)
+    recovered = current_admin().run(recover_root, OsFiles(), goal, ask)
+    plan, state = recovered.plan, recovered.state
+    if state is None:
         return
 
-    # 2. Rewrite the directory. The result is the meta-root's state machine.
-    if stores:
-        machine = recovery.rebuild(
-            workdir,
-            files,
-            reports,
-            node_id=node_id,
-            address=addr or "",
-            cluster_id=plan["cluster_id"],
-            directory=directory_id,
-            time_ms=now_ms,
-        )
-    else:
-        machine = recovery.recover(workdir, files, address=addr or "", directory=directory_id, time_ms=now_ms)
-
-    # 3. Say what remains to be done.
-    state = machine.state
     root = state.roots[plan["node_id"]]
-    start = f"nokv meta-root --node-id {root.node_id} --addr {root.address} --workdir {workdir}"
+    start = f"nokv meta-root --node-id {root.node_id} --addr {root.address} --workdir {quoted(workdir)}"
+    if tls_dir := current_tls_dir():
+        start += f" --tls-dir {quoted(tls_dir)}"
     steps = _steps_in_folder(workdir) or [
         start,
         "restart the coordinators and name this meta-root to them",
-        f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each other member)",
+        f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each member with a new id or address)",
     ]
     done = {"cluster_id": state.cluster_id, "revision": state.last.revision, "next": steps}
     emit("root-recover", {"plan": plan, "done": done}, output, lambda _: _done_text(done))
@@ -118,7 +91,7 @@ def _steps_in_folder(workdir: str) -> list[str]:
     local = LocalCluster.load(folder)
     if not any(Path(record.workdir).name == Path(workdir).name for record in local.role("meta-root")):
         return []
-    if local.outside is None:  # The whole cluster is on this machine, so `up` would start the lost meta-roots too.
+    if local.outside is None:  # The whole cluster is on this machine, and only its meta-roots need a start.
         return []
 
     steps = [Hint("cluster up --db {}", folder, needs=Needs.NOTHING, note="stop it first if it runs")]

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import sys
-import zlib
-from contextlib import redirect_stdout
+import shlex
+from pathlib import Path
 
 import click
 
-from nokv.api.hints import Hint, Needs
 from nokv.cli.commands.cluster.local import dir_option
-from nokv.cli.output import output_option
-from nokv.errors import PreconditionFailed, UsageError
+from nokv.cli.output import note, output_option
+from nokv.cli.progress import ProgressLine
 from nokv.local.cluster import LocalCluster
 
 __all__ = ["restore"]
@@ -33,26 +30,22 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     This is `nokv backup restore` into that folder, which needs room for it, and then `nokv migrate run --leave`. After
     an interrupt, the same command continues.
     """
-    from nokv.cli.commands.data import backup
-    from nokv.cli.commands.directory import migrate_run
+    from nokv.cli.summary import reporting
     from nokv.local.host import folder_admin
+    from nokv.local.processes import sigterm_is_interrupt
+    from nokv.local.promote.summary import Summary
+    from nokv.local.restore import RestoreGoal, restore_site, restored_directory
 
+    sigterm_is_interrupt()
     folder = LocalCluster.load(directory)
-    if folder.machine is None or folder.machine.number:
-        hint = Hint("cluster init SITE --source HOST", needs=Needs.NOTHING, note="this writes it for the machine HOST")
-        raise UsageError(f"{folder.directory} is not the folder `source` of a site", hint=hint)
+    goal = RestoreGoal(repository, key_file=key_file, **choice)
+    workdir = restored_directory(folder, goal)
+    given = {"db": directory, **choice, "key-file": key_file}
+    options = [f"--{name}={value}" for name, value in given.items() if value is not None]
+    command = shlex.join(["nokv", "cluster", "restore", repository, *options])
 
-    # 1. Restore the backup into a directory, unless an interrupted call has done that.
-    options = [f"--{name}={value}" for name, value in sorted(choice.items()) if value is not None]
-    # Other options get another directory, so that a repeated command never moves a backup that it did not ask for.
-    workdir = folder.directory / f"restored-{zlib.crc32(os.fsencode(repr([repository, options]))):08x}"
-    if not (workdir / "CURRENT").exists():
-        if folder_admin(folder).run(lambda admin: admin.state()).routes:
-            raise PreconditionFailed("the cluster already has data", hint="restore into a new site")
-        options += [] if key_file is None else ["--key-file", key_file]
-        with redirect_stdout(sys.stderr):
-            backup.restore.main([*options, "--workdir", str(workdir), "--", repository], standalone_mode=False)
-
-    # 2. Move that directory into the cluster.
-    words = ["--db", str(workdir), "--to", str(folder.directory), "--leave", "--output", output]
-    migrate_run.run.main([*words, "--artifacts", f"{workdir}.summary"], standalone_mode=False)
+    line = ProgressLine()
+    summary = Summary("nokv migrate run", line.say, line.update)
+    with reporting(summary, Path(f"{workdir}.summary"), output), line:
+        folder_admin(folder, say=line.say, show=line.update).run(restore_site, folder, goal, summary, command)
+    note(f"\nThis machine has left the cluster, which no longer needs {workdir} or {workdir}.cluster.")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 import nokv
+from nokv.cli.options import check_option
 from nokv.cli.output import counted, emit, output_option, size_text
 from nokv.cli.target import Target, current_admin, current_tls_dir, database_options, load_cluster
 from nokv.errors import NoKVError, Unavailable
@@ -29,51 +30,69 @@ __all__ = ["cluster_view", "health_text", "status"]
     "--backups",
     metavar="REPOSITORY",
     envvar="NOKV_BACKUPS",
-    help="Also show the age of the newest backups in this repository.",
+    help="Also show the age and the problems of the backups in this repository.",
 )
+@check_option
 @output_option
-def status(target: Target, backups: str | None, output: str) -> None:
+def status(target: Target, backups: str | None, check: bool, output: str) -> int:
     """Print the mode and size of a directory, or the problems of a cluster and the state of its three planes.
 
     `nokv cluster status` also lists every process and region. The exit code is 5 if no coordinator answers at the given
-    address.
+    address. Other problems change it only with --check.
     """
-    ages, ages_text = _backup_ages(backups)
+    found = _backups(backups)
     if target.workdir is not None:
-        emit("status", _of_directory(target.workdir) | ages, output, lambda p: _directory_text(p) + ages_text)
-        return
+        payload = _of_directory(target.workdir)
+        if backups:
+            payload |= {"healthy": not found.problems, "problems": found.problems}
+        emit("status", payload | found.fields, output, lambda p: _directory_text(p) + found.text)
+        return int(check and bool(found.problems))
 
     # The text needs only the cluster's view. The JSON formats also describe one coordinator, which takes another call.
     view = cluster_view(target)
-    payload: dict[str, object] = {"healthy": view["healthy"], "problems": view["problems"], "next": view["next"]}
+    view["problems"] = [*view["problems"], *found.problems]
+    view["warnings"] = [*view["warnings"], *found.problems]
+    payload = {"healthy": view["healthy"] and not found.problems, "problems": view["problems"], "next": view["next"]}
     payload |= {"warnings": view["warnings"], "root_leader": view["root_leader"]}
     payload |= {"target": f"nokv://{','.join(target.coordinators)}", "mode": "cluster"}
     payload |= {"lease": view["lease_holder"] or "", "regions": len(view["regions"]), "stores": len(view["stores"])}
     if output != "table":
         payload |= _of_coordinator(target)
-    emit("status", payload | ages, output, lambda _: health_text(view) + ages_text)
+    emit("status", payload | found.fields, output, lambda _: health_text(view) + found.text)
+    return int(check and not payload["healthy"])
 
 
-def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
-    """Return the age of each source's newest backup, as JSON fields and as text.
+class _Backups(NamedTuple):
+    """The state of a repository: as JSON fields, as lines that follow the status, and as problems."""
 
-    A repository that cannot be read is reported, and does not hide the status of the database.
+    fields: dict[str, object]
+    text: str
+    problems: list[str]
+
+
+def _backups(repository: str | None) -> _Backups:
+    """Describe each source's newest backup and its follower.
+
+    A repository that cannot be read is a problem, and does not hide the status of the database.
     """
     if not repository:
-        return {}, ""
+        return _Backups({}, "", [])
     from nokv.backup.catalog import freshness
 
     try:
         found = freshness(repository)
     except (NoKVError, OSError) as error:
-        return {"backup_error": str(error)}, f"\nbackup     unknown: {error}"
+        return _Backups({"backup_error": str(error)}, "\nbackup     unknown", [f"the backups cannot be read: {error}"])
     ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in found.newest_ms.items()}
     followers = found.followers(time.time())
     lines = [f"\nbackup     {timedelta(seconds=max(age, 0))} old, of {name}" for name, age in ages.items()]
+    problems = [] if ages else [f"{repository} holds no backup"]
     for name, follower in followers.items():
-        problem = f"; PROBLEM: {follower['why']}" if follower["why"] else ""
-        lines.append(f"\nfollower   lag of at most {timedelta(seconds=follower['lag_s'])}, of {name}{problem}")
-    return {"backup_age_s": ages, "backup_followers": followers}, "".join(lines) or "\nbackup     none"
+        lines.append(f"\nfollower   lag of at most {timedelta(seconds=follower['lag_s'])}, of {name}")
+        if follower["why"]:
+            problems.append(f"the changes of {name} are not being backed up: {follower['why']}")
+    fields: dict[str, object] = {"backup_age_s": ages, "backup_followers": followers}
+    return _Backups(fields, "".join(lines) or "\nbackup     none", problems)
 
 
 def _of_directory(workdir: str) -> dict[str, Any]:
@@ -86,7 +105,8 @@ def _of_directory(workdir: str) -> dict[str, Any]:
 
 
 def _directory_text(payload: dict[str, Any]) -> str:
-    lines = [f"{name}: {payload[name]}" for name in ("target", "mode", "version")]
+    lines = [f"PROBLEM  {problem}" for problem in payload.get("problems", ())]
+    lines += [f"{name}: {payload[name]}" for name in ("target", "mode", "version")]
     lines += [f"families: {', '.join(payload['families'])}", f"tables: {size_text(payload['table_bytes'])}"]
     return "\n".join(lines)
 

@@ -20,10 +20,10 @@ from nokv.cli.options import wait_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
-from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
+from nokv.cli.summary import artifacts_option, reporting, write_summary
 from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tls_option, workdir_option
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.local.processes import sigterm_is_interrupt, uninterrupted
+from nokv.local.processes import sigterm_is_interrupt
 from nokv.local.promote.destination import Destination
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun, promote
@@ -95,21 +95,14 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     if dry_run:
         return _dry_run(job, line, output)
 
-    # 2. Run it. The summary is written and printed however it ends, even after Ctrl-C.
-    check_artifacts(folder)
-    try:
-        with summary.recording_errors():
-            with line:
-                connect_admin().run(promote, job, keep=options["keep"] or options["foreground"] or bool(options["to"]))
-            if options["foreground"]:
-                write_summary(summary, folder)
-                wait_for_signal(f"attach: nokv scan --db {quoted(cluster_dir)}   Ctrl-C stops it")
-                job.stop()
-    finally:
-        with uninterrupted():
-            written = write_summary(summary, folder)
-            emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
-            note(f"\n{'written' if written else 'kept from before'}: {folder}/summary.json and summary.txt")
+    # 2. Run it.
+    with reporting(summary, folder, output):
+        with line:
+            connect_admin().run(promote, job, keep=options["keep"] or options["foreground"] or bool(options["to"]))
+        if options["foreground"]:
+            write_summary(summary, folder)
+            wait_for_signal(f"attach: nokv scan --db {quoted(cluster_dir)}   Ctrl-C stops it")
+            job.stop()
 
     # 3. Tell the user what is still running, and what to do next.
     if _is_given(ctx, "keep") and not options["keep"] and job.running_names():

@@ -171,7 +171,7 @@ def meta_root(
 
     # 1. The topology file supplies what the flags leave out.
     members = parse_peers(peers, "--peer")
-    if topology is not None:
+    if topology is not None and not (addr and workdir and members):
         from nokv.local.topology import root_peer
 
         listed = root_peer(topology, node_id)

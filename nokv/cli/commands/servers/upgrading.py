@@ -30,8 +30,6 @@ class UpgradingCoordinator(CoordinatorServer):
 
     def __init__(self, config: CoordinatorConfig, *, ports: ServerPorts) -> None:
         super().__init__(config, ports=ports)
-        self.refused = asyncio.Event()
-        self.refusal: MemberRefused | None = None
         self.obstacle: str | None = None
         """The reason why the cluster cannot be converted yet, if one is known."""
         self._upgrading: asyncio.Task[None] | None = None

@@ -359,6 +359,59 @@ def test_a_timeout_alone_brings_no_advice_for_lost_stores(
     assert [words in said for words in ("no majority", "region recover", "store replace")] == [is_lost] * 3
 
 
+@pytest.mark.parametrize(("heard_ms", "silent_ms"), [(820_000, 180_000), (0, 180_000), (990_000, 10_000)])
+def test_a_store_without_heartbeats_is_not_called_overloaded(facts: Facts, heard_ms: int, silent_ms: int) -> None:
+    silence(facts, 3, heard_ms)
+    facts.stores[3].timed_out, facts.stores[3].silent_ms = True, silent_ms
+    found = judge(facts)
+    said = " ".join(found["problems"] + found["next"])
+    assert "overloaded" not in said and "nokv hot" not in said and "serve --store-id 3" in said
+    assert ("store replace" in said) == (silent_ms == 180_000)
+
+
+def test_meta_roots_that_are_awaited_since_a_recovery_are_missed_without_another_one(facts: Facts) -> None:
+    facts.coordinators[0].degraded = "healthy"
+    facts.meta_roots[1].voters = frozenset({2})
+    for root in facts.meta_roots[::2]:
+        root.error, root.is_invited = "no answer", True
+    assert not roots_out_of_reach(facts)
+    found = judge(facts)
+    assert found["problems"] == [
+        "meta-root-1 and meta-root-3 do not answer: one more loss stops scans, snapshots and changes of the cluster"
+    ]
+    assert not any(hint.loses_data for hint in found["next"])
+
+
+@pytest.mark.parametrize(("machines", "is_healthy"), [(2, True), (3, False)])
+def test_coordinators_on_three_machines_need_three_meta_roots(facts: Facts, machines: int, is_healthy: bool) -> None:
+    for number, store in facts.stores.items():
+        store.address = f"m{number}:20160"
+    facts.coordinators[0].peers = tuple(f"m{number}:2379" for number in range(1, machines + 1))
+    assert judge(facts)["healthy"]
+    del facts.meta_roots[::2]
+    assert judge(facts)["healthy"] == is_healthy
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_the_backups_are_suggested_if_every_disk_is_lost(facts: Facts, has_data: bool) -> None:
+    for root in facts.meta_roots:
+        root.leads, root.standing, root.has_log = False, "checking", False
+    if not has_data:
+        facts = replace(facts, stores={}, regions=[], leaders={})
+    said = " ".join(judge(facts)["next"])
+    assert "root recover --workdir NEW_DIR" in said and ("backup restore" in said) != has_data
+
+
+def test_stores_that_are_starting_are_neither_started_nor_given_up(facts: Facts) -> None:
+    for store_id in (1, 2):
+        silence(facts, store_id, 400_000)
+        facts.stores[store_id].starting_log = f"c/store-{store_id}.log"
+    facts.leaders.clear()
+    found = judge(facts)
+    assert found["problems"][0] == "store 1 at h:1 is starting, and writes its progress to c/store-1.log"
+    assert {hint.words[0] for hint in found["next"]} == {"execution", "regions"}
+
+
 def test_an_overloaded_store_leads_to_its_hot_keys(facts: Facts) -> None:
     facts.stores[1].overloaded = True
     found = judge(facts)

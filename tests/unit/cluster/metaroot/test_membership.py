@@ -435,16 +435,32 @@ async def test_one_that_is_left_becomes_the_only_member(tmp_path: Path) -> None:
         assert state.id_fence >= before.id_fence + IDS_AHEAD and state.tso_fence > before.tso_fence
         await alone.append([LeaseGranted("d", "d:1", 2, 1_000)])
         await alone.append([HandoffConfirmed("d", 2, state.id_fence, state.tso_fence), HandoffClosed("d", 2)])
-        old = await roots.start(1)  # on its old directory, so the surviving member tells it that it was removed
-        await old.refused.wait()
-        await roots.stop(1)
-        for node_id in (1, 2):
-            await alone.change_member("add", node_id, roots.peers[node_id])
-            shutil.rmtree(tmp_path / f"root-{node_id}")
+        shutil.rmtree(tmp_path / "root-2")
+        for node_id in (1, 2):  # One has its old directory, and the other an empty one.
             await roots.start(node_id)
             await eventually(lambda: len(voters(roots)) == len(roots.servers), "it votes")
         await eventually(lambda: all_vote(roots), "three again")
         await alone.close()
+        await client.close()
+
+
+@pytest.mark.long(ci=True)
+async def test_a_majority_that_has_missed_the_recovery_yields_to_it(tmp_path: Path) -> None:
+    async with Roots(tmp_path, 3) as roots, asyncio.timeout(90):
+        client = roots.client()
+        await client.append([store(1)])
+        await eventually(lambda: all_vote(roots), "all have it")
+        await roots.stop(3)
+        recover(str(tmp_path / "root-3"), OsFiles(), directory="d", time_ms=1_000_000)
+        await client.append([store(2)])
+        for node_id in (1, 2):  # They now have to announce themselves to meta-root 3.
+            await roots.stop(node_id)
+            await roots.start(node_id)
+        await client.append([store(3)])
+        await roots.start(3)
+        await eventually(lambda: all(one.driver.record.peer_id > 3 for one in roots.servers.values()), "they rejoin")
+        await eventually(lambda: all_vote(roots), "three again")
+        assert 3 not in (await client.snapshot()).stores
         await client.close()
 
 

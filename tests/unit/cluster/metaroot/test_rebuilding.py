@@ -10,11 +10,11 @@ import pytest
 
 from nokv.cluster.metaroot.directory import ROOT_GROUP_ID
 from nokv.cluster.metaroot.events import StoreJoined
-from nokv.cluster.metaroot.recovery import recover
+from nokv.cluster.metaroot.recovery import StoreReport, rebuild, recover
 from nokv.cluster.metaroot.server import RootServer, ServerPorts
 from nokv.cluster.raft.errors import LogLost
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
-from nokv.rpc.region import Store
+from nokv.rpc.region import Peer, Region, Store
 from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
 from tests.unit.cluster.metaroot.harness import Roots, eventually
@@ -131,6 +131,24 @@ async def test_recover_can_be_repeated_after_a_crash_at_any_point(tmp_path, monk
     assert crashed
     for files in crashed:
         assert sorted(recover("root", files, directory="second", time_ms=1).state.stores) == list(range(1, 25))
+
+
+async def test_a_rebuild_continues_after_a_crash_at_any_point(tmp_path, monkeypatch):
+    """What is left either starts without a log and is rebuilt again, or has a log from which it is recovered."""
+    roots, disk = Roots(tmp_path, 3), CrashFiles()
+    reports = [StoreReport(Store(1, "s:1"), (Region(1, peers=(Peer(11, 1),)),), "c1")]
+    options = {"node_id": 1, "address": roots.peers[1], "cluster_id": "c1", "time_ms": 1, "others": roots.peers}
+    crashed = collect_crashes(disk, monkeypatch)
+    rebuild("root", disk, reports, directory="first", **options)
+    assert crashed
+    for files in crashed[::3]:
+        has_log = (await start(roots, 1, files, joins=True)).local_member().last_index
+        await roots.close()
+        if has_log:
+            state = recover("root", files, directory="second", time_ms=1).state
+        else:
+            state = rebuild("root", files, reports, directory="second", **options).state
+        assert (list(state.regions), sorted(state.roots)) == ([1], [1, 2, 3])
 
 
 async def test_a_member_that_is_removed_while_it_moves_stops(tmp_path, monkeypatch):
