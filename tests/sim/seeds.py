@@ -22,6 +22,8 @@ from tests.sim.control.mutants import CONTROL_MUTANTS, planted
 from tests.sim.control.world import ControlReport, ControlSim
 from tests.sim.mutants import MUTANTS
 from tests.sim.raft import RaftSim
+from tests.sim.site.mutants import SITE_MUTANTS
+from tests.sim.site.story import SiteSim
 from tests.sim.values import SimReport, Violation
 from tests.support.knobs import draw, knobs
 from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
@@ -125,6 +127,11 @@ def _run_backup(seed: int, mutant: str) -> SimReport:
         return BackupSim(seed).run()
 
 
+def _run_site(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, SITE_MUTANTS):
+        return SiteSim(seed).run()
+
+
 SYSTEMS = {
     "backup": System(_run_backup, tuple(BACKUP_MUTANTS), draws_knobs=False),
     "raft": System(_run_raft, tuple(MUTANTS), draws_knobs=False),
@@ -138,6 +145,7 @@ SYSTEMS = {
     "ranges": System(_run_ranges, tuple(RANGE_MUTANTS)),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "last_copy": System(_run_last_copy, tuple(LAST_COPY_MUTANTS), draws_knobs=False),
+    "site": System(_run_site, tuple(SITE_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),
 }
 

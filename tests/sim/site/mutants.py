@@ -1,0 +1,54 @@
+"""Bugs in the procedures and in the status, which the simulator of a site must find."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nokv.admin.maintenance import health
+from nokv.admin.maintenance.recovery import Recovery
+from nokv.cluster.metaroot import recovery
+from nokv.cluster.metaroot.events import RootJoined, RootLeft
+from nokv.local import changes
+from tests.sim.control.mutants import Patch
+
+__all__ = ["SITE_MUTANTS"]
+
+
+def _switched_off_early(empty_store: Any) -> Any:
+    """Report that a machine has left as soon as its departure is recorded, before its replicas have been copied."""
+
+    async def only_begin(admin: Any, _site: Any, node: Any) -> None:
+        await changes.publish_departure(admin, await admin.state(), node.machine.number)
+
+    return only_begin
+
+
+async def _returns(*_: Any) -> None:
+    pass
+
+
+def _lost_roots_removed(members: Any) -> Any:
+    """Let a recovery remove the other meta-roots, instead of inviting them."""
+
+    def remove(own: Any, others: Any, _generation: int) -> list[Any]:
+        return [RootJoined(own), *(RootLeft(node_id) for node_id in others if node_id != own.node_id)]
+
+    return remove
+
+
+def _directory_forgotten(carry_out: Any) -> Any:
+    """Let a recovery take its store's data for missing, and so recreate the regions empty."""
+    return lambda _recovery, region: [(region.start_key, region.end_key)]
+
+
+SITE_MUTANTS: dict[str, tuple[Patch, ...]] = {
+    "retired_before_the_copy": (
+        (changes, "_empty_store", _switched_off_early),
+        (changes, "_retire_store", lambda _: _returns),
+    ),
+    "healthy_with_one_meta_root": (
+        (recovery, "_members", _lost_roots_removed),
+        (health, "_judge_root_count", lambda _: lambda _facts: ()),
+    ),
+    "own_copy_overlooked": ((Recovery, "missing", _directory_forgotten),),
+}
