@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from nokv.admin.core.admin import Admin
-from nokv.admin.maintenance.facts import coverage_problems
-from nokv.admin.maintenance.liveness import running_stores
+from nokv.admin.maintenance.facts import gather
+from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.lost_regions import RegionGoal, RegionsRecovered, recover_regions
 from nokv.admin.maintenance.lost_truth import RootGoal, ask_stores, recover_root
 from nokv.admin.maintenance.recovery import NoCopyLeft, NothingToRecover
@@ -289,9 +289,7 @@ async def _recover_regions(admin: Admin, machine: MachineFolder, goal: MachineGo
 
 
 async def _has_all_majorities(admin: Admin) -> bool:
-    """Return True if every key is in a region that has a leader, and a majority on stores that send heartbeats."""
+    """Return True if the status finds every key in a region with a majority. A store with a new disk has no vote."""
     state = await admin.state()
-    running = await running_stores(admin, state, state.members())
-    if state.routes and coverage_problems(route.region for route in state.routes):
-        return False
-    return all(route.leader is not None and route.region.has_majority(running) for route in state.routes)
+    facts = await gather(admin.using(coordinators=[state.holder]), probe=True)
+    return not facts.coverage and all(region["majority"] for region in judge(facts)["regions"])

@@ -31,6 +31,11 @@ def test_seeds(seed: int) -> None:
 
 
 @pytest.mark.long(ci=True)
+def test_a_store_with_a_new_disk_does_not_hide_a_lost_majority() -> None:
+    check(176)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode = EPISODES.index("replace" if mutant == "retired_before_the_copy" else "lose_most")

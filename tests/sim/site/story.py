@@ -72,7 +72,6 @@ WRITE_PAUSE_S = 2.0
 HEALTHY_S = 240.0
 RUN_S = 1200.0
 SLOW_POLLS = {
-    "nokv.cluster.metaroot.membership.ANNOUNCE_S": 1.0,
     "nokv.cluster.metaroot.membership.RETRY_S": 0.5,
     "nokv.cluster.coordinator.campaign.CHECK_NS": 500_000_000,
     "nokv.rpc.callers.PAUSE_S_MIN": 0.2,
