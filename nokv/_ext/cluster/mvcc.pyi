@@ -1,5 +1,5 @@
 from collections.abc import Callable, Iterable
-from typing import final
+from typing import Protocol, final, type_check_only
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.command import PackedPairs
@@ -37,11 +37,26 @@ def resolve(
     lifetimes: Lifetimes,
 ) -> tuple[bool, bytes | None]: ...
 
+_Pairs = Iterable[tuple[bytes, bytes]]
+
+@type_check_only
+class _Sources(Protocol):
+    versions_max: int
+    dead_rows_min: int
+    horizon_ts: int
+    def from_deciding(self, key: bytes, /) -> _Pairs: ...
+    def past_dead(self, key: bytes, /) -> tuple[_Pairs, _Pairs] | None: ...
+    def found_dead(self, first: bytes, last: bytes, deaths: list[tuple[int, bytes]], /) -> None: ...
+
 @final
 class VisibleKeys:
     def __init__(
-        self, source: Iterable[tuple[bytes, bytes]], ts: int, reverse: bool, budget: Budget | None = None
+        self, source: _Pairs, ts: int, reverse: bool, budget: Budget | None = None, sources: _Sources | None = None
     ) -> None: ...
+
+@final
+class DeadStreak:
+    def __new__(cls, sources: _Sources) -> DeadStreak: ...
 
 def scan_visible(
     out: PackedPairs,
@@ -56,7 +71,9 @@ def scan_visible(
     bytes_max: int = 0,
     floor: int = 0,
     budget: Budget | None = None,
+    sources: _Sources | None = None,
 ) -> bool: ...
+def keys_put(batch: WriteBatch, write_family: int, bounds: list[bytes] | None = None) -> list[bytes]: ...
 def committed_many(
     core: Store,
     sequence: int,

@@ -18,10 +18,14 @@ from nokv._ext.cluster.command cimport (
     BATCH_WRITE, COMMAND_DELETE, COMMAND_PUT, COMMANDS_MAX, GROUP_WRITES, VALUE_BYTES_MAX, WRITE_KEY_BYTES_MAX, PackedPairs,
     open_checked, open_packed,
 )
-from nokv._ext.base.batch cimport WriteBatch
-from nokv._ext.base.codec cimport Reader, left, read_byte, read_bytes, read_fixed64, read_varint
-from nokv._ext.base.cursor cimport KIND_PUT, TRAILER_SIZE, Cursor, Slice, kind_of, put_trailer, read_trailer, sequence_of
+from nokv._ext.base.batch cimport BATCH_HEADER_SIZE, WriteBatch
+from nokv._ext.base.codec cimport Reader, left, read_byte, read_bytes, read_fixed64, read_varint, reader
+from nokv._ext.base.cursor cimport (
+    KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, kind_of, put_trailer, read_trailer, sequence_of,
+)
 from nokv._ext.read.view cimport Store, View, Walker
+
+from bisect import bisect_right
 
 from nokv.errors import BytesRequired, Corruption
 
@@ -286,10 +290,11 @@ cdef class VisibleKeys:
     """Walks the `write` family in either direction, one user key at a time, and picks the version visible at `ts`.
 
     `key` is None at the end. `record` is the deciding put or delete, or None if the key has no visible one. Once the
-    budget is used up, `record` means nothing.
+    budget is used up, `record` means nothing. `sources` is that of `scan_visible`.
     """
     cdef Budget budget
-    cdef object source
+    cdef object source, sources
+    cdef Py_ssize_t versions_max    # the rows of one key after which the source is replaced, or 0 if it never is
     cdef uint64_t ts
     cdef bint reverse
     cdef bytes pending_key          # the versioned key of the source's next row, or None at its end
@@ -299,13 +304,20 @@ cdef class VisibleKeys:
     cdef int kind
     cdef uint64_t start_ts
     cdef uint64_t commit_ts
+    cdef Py_ssize_t rows            # the rows of `key` that were read
+    cdef bint has_later             # True if `key` has a put or a delete after `ts`
 
-    def __init__(self, source, uint64_t ts, bint reverse, Budget budget=None):
+    def __init__(self, source, uint64_t ts, bint reverse, Budget budget=None, sources=None):
         self.budget = budget
-        self.source = iter(source)
+        self.sources = sources
+        self.versions_max = 0 if sources is None else sources.versions_max
         self.ts = ts
         self.reverse = reverse
-        self._pull()
+        self.read_from(source)
+
+    cdef int read_from(self, source) except -1:
+        self.source = iter(source)
+        return self._pull()
 
     cdef int _pull(self) except -1:
         """Read the source's next row into `pending_key` and `pending_record`."""
@@ -328,6 +340,8 @@ cdef class VisibleKeys:
         cdef int kind
         self.record = None
         self.kind = NO_COMMIT
+        self.rows = 0
+        self.has_later = False
         if self.pending_key is None:
             self.key = None
             return 0
@@ -341,22 +355,36 @@ cdef class VisibleKeys:
                     return 0
             commit_ts = get_timestamp(<const uint8_t*>PyBytes_AS_STRING(self.pending_key) + n)
             # Forward, versions come newest first: the first visible one decides. In reverse: the last visible one.
-            if commit_ts <= self.ts and (self.reverse or self.record is None):
+            if self.reverse or self.record is None:
                 kind = _check_write(self.pending_record, &start_ts)
-                if kind == BAD_RECORD:
+                if commit_ts > self.ts:
+                    self.has_later = self.has_later or kind != WRITE_ROLLBACK
+                elif kind == BAD_RECORD:
                     raise _bad_record(self.pending_record)
-                if kind == WRITE_PUT or kind == WRITE_DELETE:
+                elif kind == WRITE_PUT or kind == WRITE_DELETE:
                     self.record = self.pending_record
                     self.kind = kind
                     self.start_ts = start_ts
                     self.commit_ts = commit_ts
-            self._pull()
+            self.rows += 1
+            if self.rows == self.versions_max:
+                self.read_from(self.sources.from_deciding(self.key))
+            else:
+                self._pull()
             if (
                 self.pending_key is None
                 or PyBytes_GET_SIZE(self.pending_key) != n + TIMESTAMP_BYTES
                 or memcmp(PyBytes_AS_STRING(self.pending_key), PyBytes_AS_STRING(current), n) != 0
             ):
                 return 0
+
+    cdef uint64_t dead_since(self, Lifetimes lifetimes) noexcept:
+        """Return the timestamp from which on the current key, which is not visible, has no value. A floor is ignored."""
+        cdef uint64_t expires_ms
+        if self.record is None:
+            return 0
+        expires_ms = write_expires_ms(<const uint8_t*>PyBytes_AS_STRING(self.record))
+        return max(self.commit_ts, expires_ms << LOGICAL_BITS) if expires_ms <= lifetimes.now_ms else self.commit_ts
 
     cdef int add_to(self, PackedPairs out, object default_get) except -1:
         """Add the current key, which has a put, with its value."""
@@ -368,18 +396,63 @@ cdef class VisibleKeys:
         return 0
 
 
+@cython.final
+cdef class DeadStreak:
+    """Follows the consecutive keys of a scan that have no value at present, and reports long streaks to `sources`."""
+
+    cdef object sources
+    cdef Py_ssize_t rows_min            # the rows that make a streak worth reporting, and worth a jump
+    cdef Py_ssize_t rows, next_jump     # the rows of the streak, and their number at which to try the next jump
+    cdef uint64_t horizon_ts
+    cdef bytes first, last
+    cdef list deaths                    # (timestamp, key) for the keys that have lost their values after `horizon_ts`
+
+    def __cinit__(self, sources):
+        self.sources = sources
+        self.rows_min = self.next_jump = sources.dead_rows_min
+        self.horizon_ts = sources.horizon_ts
+        self.deaths = []
+
+    cdef object add(self, bytes key, Py_ssize_t rows, uint64_t dead_since):
+        """Extend the streak by a key. Return the two sources to go on with after a jump, or None."""
+        if self.first is None:
+            self.first = key
+        self.last = key
+        self.rows += rows
+        if dead_since > self.horizon_ts:
+            self.deaths.append((dead_since, key))
+        if self.rows < self.next_jump:
+            return None
+        self.next_jump = self.rows + self.rows_min
+        return self.sources.past_dead(key)
+
+    cdef int end(self) except -1:
+        if self.first is not None:
+            if self.rows >= self.rows_min:
+                self.sources.found_dead(self.first, self.last, self.deaths)
+            self.first = None
+            self.rows = 0
+            self.next_jump = self.rows_min
+            self.deaths = []
+        return 0
+
+
 def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes lifetimes not None, *,
-                 bint reverse=False, Py_ssize_t limit=0, Py_ssize_t bytes_max=0, uint64_t floor=0, Budget budget=None):
+                 bint reverse=False, Py_ssize_t limit=0, Py_ssize_t bytes_max=0, uint64_t floor=0, Budget budget=None,
+                 sources=None):
     """Merge commit records and plain records into what a reader at `ts` sees, and add that to `out`.
 
     Both sources are iterators in the direction of the scan, `write_pairs` over versioned keys. A plain record counts as
     committed before every timestamp: it shows where no commit record is visible. A range tombstone at `floor` hides the
     commits below it; the caller then passes no plain records. `limit` and `bytes_max` bound all of `out`, unless they are 0.
     Return True if one of them stopped the scan and something is left, or if the `budget` did.
+
+    With `sources` (nokv/cluster/mvcc/sources.py), the scan jumps over old versions and over keys without a value.
     """
-    cdef VisibleKeys committed = VisibleKeys(write_pairs, ts, reverse, budget)
+    cdef VisibleKeys committed = VisibleKeys(write_pairs, ts, reverse, budget, sources)
+    cdef DeadStreak streak = None if sources is None else DeadStreak(sources)
     cdef bytes key, plain_key
-    cdef bint from_plain, from_committed, decided, visible
+    cdef bint from_plain, from_committed, decided, visible, more = False
     plain = iter(plain_pairs)
     pair = next(plain, None)
     committed.step()
@@ -407,7 +480,8 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
                 budget.rows -= 1
             if budget.rows < 0:
                 budget.stopped_at = key
-                return True
+                more = True
+                break
 
         # 2. A visible commit record decides about the key. Without one, the plain record shows.
         decided = from_committed and committed.record is not None
@@ -423,16 +497,47 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
         # 3. The limits are tested only when there is another pair, so that True really means that something is left.
         if visible:
             if 0 < limit <= out.count or 0 < bytes_max <= out.total:
-                return True
+                more = True
+                break
             if decided:
                 committed.add_to(out, default_get)
             else:
                 out.append(key, pair[1])
+
+        # 4. Go on to the next key, or beyond keys that are known to have no value.
+        if streak is not None:
+            if visible or committed.has_later:
+                streak.end()
+            elif (jump := streak.add(key, committed.rows, committed.dead_since(lifetimes))) is not None:
+                committed.read_from(jump[0])
+                plain = iter(jump[1])
+                from_plain = from_committed = True
         if from_plain:
             pair = next(plain, None)
         if from_committed:
             committed.step()
-    return False
+    if streak is not None:
+        streak.end()
+    return more
+
+
+def keys_put(WriteBatch batch not None, int write_family, list bounds=None):
+    """Return the user keys for which `batch` has the commit record of a put.
+
+    If `bounds` is given, only keys in [bounds[0], bounds[1]), [bounds[2], bounds[3]) and so on are returned.
+    """
+    cdef Reader r = reader(batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
+    cdef Slice stored, record
+    cdef uint8_t kind = 0
+    cdef list keys = []
+    while read_byte(&r, &kind) and read_bytes(&r, &stored.data, &stored.size):    # a WriteBatch is well formed
+        if kind == KIND_DELETE or not read_bytes(&r, &record.data, &record.size) or stored.data[0] != write_family:
+            continue
+        if stored.size > 1 + TIMESTAMP_BYTES and record.size and write_kind(record.data) == WRITE_PUT:
+            key = _decoded_key(stored.data + 1, stored.size - 1 - TIMESTAMP_BYTES)
+            if bounds is None or bisect_right(bounds, key) % 2:
+                keys.append(key)
+    return keys
 
 
 def committed_many(Store core not None, uint64_t sequence, keys not None, uint64_t ts, uint8_t write_family,

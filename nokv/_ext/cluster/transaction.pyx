@@ -24,7 +24,7 @@ cdef enum:
     GROUP_STEP = 4
     GROUP_ANSWER = 5
     BATCH_RECORDS = 19
-    STEP_LAST = 12                  # the greatest kind of step that this release knows
+    STEP_LAST = 13                  # the greatest kind of step that this release knows
     FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/cluster/mvcc/requests.py)
     FLAG_BY_VALUE = 2               # the step has checks
     FLAG_PARALLEL = 4               # the step has a list of secondary keys

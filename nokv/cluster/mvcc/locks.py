@@ -8,7 +8,7 @@ other locks. A *parallel commit* counts as committed once all its keys are locke
 from __future__ import annotations
 
 import struct
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +38,8 @@ __all__ = [
 
 SCAN_LOCK_OWNERS = 10
 """The flags of a scan command that asks for the transactions with locks (docs/internals/formats/command.md)."""
+FEW_LOCKS_MAX = 256
+"""With more locks in a store, finding those of a range in the engine is cheaper than going through all in memory."""
 KIND_PUT = 1
 KIND_DELETE = 2
 _KIND_OUTCOME = 8
@@ -185,9 +187,36 @@ class LockedKeys(set[bytes]):
         self.clear()
         self.update(key for key, record in view.family("lock").scan() if is_lock(record))
 
-    def between(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """Return the keys in [low, high) in order. A `high` of None means no bound."""
-        return iter(sorted(key for key in self if low <= key and (high is None or key < high)))
+    def frozen(self) -> LockedKeys:
+        """Return the set for a snapshot that is taken now. The cost does not depend on the number of locks."""
+        return LockedKeys(self) if len(self) <= FEW_LOCKS_MAX else _AnyKeys()
+
+    def locks_in(self, family: Any, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the encoded key and the record of each lock in [low, high), in order. An empty `high` means no bound.
+
+        `family` is the family `lock` of the view that this set describes.
+        """
+        start, end = lock_key(low), lock_key(high) if high else None
+        if len(self) > FEW_LOCKS_MAX:
+            yield from ((key, record) for key, record in family.scan(start, end, reverse=reverse) if is_lock(record))
+            return
+        self.intersection_update(self)  # This shrinks the table, which a large transaction has left nearly empty.
+        for key in sorted((key for key in self if start <= key and (end is None or key < end)), reverse=reverse):
+            if (record := family.get(key)) is not None:
+                yield key, record
+
+
+class _AnyKeys(LockedKeys):
+    """Stands for a set that is too large to copy. It says that every key may be locked."""
+
+    def __len__(self) -> int:
+        return FEW_LOCKS_MAX + 1
+
+    def __contains__(self, key: object) -> bool:
+        return True
+
+    def isdisjoint(self, keys: Iterable[object]) -> bool:
+        return False
 
 
 def _malformed(record: bytes) -> Corruption:

@@ -18,7 +18,6 @@ newest range tombstone over it that the reader sees, or 0.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from itertools import chain
 from typing import Any
 
 from nokv._ext.cluster.command import PackedPairs
@@ -36,8 +35,10 @@ from nokv._ext.cluster.mvcc import (
 )
 from nokv._ext.db.db import Core
 from nokv.cluster.keyspace import KeyRange, intersection, outside_area
+from nokv.cluster.mvcc.dead_runs import DeadRuns
 from nokv.cluster.mvcc.locks import LockedKeys, blocks_reader
 from nokv.cluster.mvcc.ranges import Piece
+from nokv.cluster.mvcc.sources import Sources
 from nokv.cluster.mvcc.view import (
     FAMILY_DEFAULT,
     FAMILY_LOCK,
@@ -67,21 +68,29 @@ __all__ = [
 # Rollback and lock records may precede the commit that a reader looks for, so it reads one record and then more.
 _VERSIONS_FIRST = 1
 _VERSIONS_MORE = 32
+LOCK_ROWS = 4
+"""Checking a lock costs a scan as much as reading this many rows."""
 
 
 class MvccReader:
-    """Reads raw keys from one view. The writer of the view keeps `locked` up to date; by default it is loaded once."""
+    """Reads raw keys from one view.
 
-    __slots__ = ("_core", "_default", "_lock", "_locked_keys", "_promoted", "_ranges", "_write")
+    The writer of the view keeps `locked` and `dead` up to date. By default the locks are loaded once, and scans
+    remember no runs.
+    """
 
-    def __init__(self, view: ReadView, locked: LockedKeys | None = None) -> None:
+    __slots__ = ("_core", "_dead", "_default", "_lock", "_locked_keys", "_promoted", "_ranges", "_view", "_write")
+
+    def __init__(self, view: ReadView, locked: LockedKeys | None = None, dead: DeadRuns | None = None) -> None:
         if not isinstance(view, RegionView):
             view = RegionView(view)
         engine = view.engine
         if locked is None:
             locked = LockedKeys()
             locked.load(engine)
+        self._view = view
         self._locked_keys = locked
+        self._dead = dead
         self._core = engine if isinstance(engine, Core) else None
         self._promoted = view.promoted
         self._ranges = view.ranges
@@ -208,14 +217,18 @@ class MvccReader:
         spans = _spans(start, end, families=families)
         pairs = PackedPairs(keys_only=keys_only)
         more = False
+        locks_max = 0 if budget is None else max(budget.rows // LOCK_ROWS, 1)
         stop = None  # the key at which the budget ran out, if that happened before any pair
 
         # 1. Merge the commit records with the promoted data, in pieces that each lie under one range tombstone or none.
-        for low, high, floor in self._pieces(spans, ts, reverse):
+        for piece in self._pieces(spans, ts, reverse):
+            low, high, floor = piece
+            sources = Sources(self._view, self._dead, piece, ts, lifetimes, reverse=reverse, values=not keys_only)
+            commits, promoted = sources.between(low, high)
             more = scan_visible(
                 pairs,
-                self._commits(low, high, floor, reverse),
-                () if floor else self._promoted.scan(low, high, reverse=reverse, values=not keys_only),
+                commits,
+                promoted,
                 self._default.get,
                 ts,
                 lifetimes,
@@ -224,6 +237,7 @@ class MvccReader:
                 bytes_max=bytes_max,
                 floor=floor,
                 budget=budget,
+                sources=sources,
             )
             if budget is not None and not pairs and (stop := budget.stopped_at) is not None:
                 # The budget ended within a key, before any pair. The next scan would begin at the same key, so decide
@@ -239,28 +253,20 @@ class MvccReader:
             if more:
                 last = pairs.last if stop is None else stop
                 start, end = (last, end) if reverse else (start, last + b"\0")
-            for low, high in _spans(start, end, families=families):
-                self._check_range(low, high, ts, passing)
+            spans = _spans(start, end, families=families)
+            checked = self._check_spans(spans, ts, passing, reverse=reverse, rows_max=locks_max)
+            if budget is not None and checked is not None:  # The locks beyond this key are left to the next scan.
+                budget.stopped_at = checked
+                kept = [pair for pair in pairs.unpacked() if (pair[0] >= checked if reverse else pair[0] <= checked)]
+                return PackedPairs(kept, keys_only=keys_only), True
         return pairs, more
 
     def lock_owners(self, start: bytes, end: bytes) -> Iterator[int]:
         """Yield the start_ts of each lock on a key in [start, end), and of each range lock of the region."""
         for range_lock in self._ranges.locks.values():
             yield range_lock.start_ts
-        for key in self._locked_keys.between(encode_key(start), encode_key(end) if end else None):
-            if (record := self._lock.get(key)) is not None:
-                yield lock_start_ts(record)
-
-    def _commits(self, low: bytes, high: bytes, floor: int, reverse: bool) -> Iterator[Pair]:
-        """Return the commit records of [low, high). Those below `floor` are left out if the others are known."""
-        rewrites, scan = self._ranges.rewrites, self._write.scan
-        if not (floor and rewrites.knows(floor)):
-            return scan(encode_key(low), encode_key(high) if high else None, reverse=reverse)
-        keys = rewrites.between(low, high)  # Only these were written since the tombstone, so the scan jumps to each.
-        return chain.from_iterable(
-            scan(encode_key(key), versioned_key(key, floor) + b"\0", reverse=reverse)
-            for key in (reversed(keys) if reverse else keys)
-        )
+        for _, record in self._locked_keys.locks_in(self._lock, start, end):
+            yield lock_start_ts(record)
 
     def _pieces(self, spans: list[KeyRange], ts: int, reverse: bool) -> Iterator[Piece]:
         """Divide `spans` into pieces with one floor each, in the order of the scan."""
@@ -306,14 +312,24 @@ class MvccReader:
                     break
         return locked
 
-    def _check_range(self, low: bytes, high: bytes, ts: int, passing: Container[int]) -> None:
-        """Raise KeyLocked if a lock in [low, high) is in the way of a reader at `ts`."""
-        if lock := self._ranges.lock_in(low, high, ts, passing):
-            raise _key_locked(*lock)
-        for key in self._locked_keys.between(encode_key(low), encode_key(high) if high else None):
-            record = self._lock.get(key)
-            if record is not None and blocks_reader(record, ts, passing):
-                raise _key_locked(decode_key(key), record)
+    def _check_spans(
+        self, spans: list[KeyRange], ts: int, passing: Container[int], *, reverse: bool, rows_max: int
+    ) -> bytes | None:
+        """Raise KeyLocked if a lock in these spans is in the way of a reader at `ts`.
+
+        Unless `rows_max` is 0, the search ends at that many locks, and then returns the key of the last one.
+        """
+        rows = 0
+        for low, high in reversed(spans) if reverse else spans:
+            if lock := self._ranges.lock_in(low, high, ts, passing):
+                raise _key_locked(*lock)
+            for key, record in self._locked_keys.locks_in(self._lock, low, high, reverse=reverse):
+                if blocks_reader(record, ts, passing):
+                    raise _key_locked(decode_key(key), record)
+                rows += 1
+                if rows == rows_max:
+                    return decode_key(key)
+        return None
 
 
 def _spans(start: bytes, end: bytes, *, families: bool) -> list[KeyRange]:

@@ -205,7 +205,7 @@ def _scans_end_with_their_region(original: Any) -> Any:
 
 def _scans_skip_locks(original: Any) -> Any:
     """A scan of the newest data passes the locks of a transaction that may have committed."""
-    return lambda self, low, high, ts, passing: None if ts == TS_MAX else original(self, low, high, ts, passing)
+    return lambda self, spans, ts, *more, **named: None if ts == TS_MAX else original(self, spans, ts, *more, **named)
 
 
 def _scans_pass_writes(original: Any) -> Any:
@@ -325,7 +325,7 @@ CLUSTER_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "secondaries_first": ((Committer, "_commit_primary", _secondaries_first),),
     "readers_skip_locks": (
         (MvccReader, "_locked", _readers_skip_locks),
-        (MvccReader, "_check_range", _readers_skip_locks),
+        (MvccReader, "_check_spans", lambda original: lambda *_, **__: None),
     ),
     "live_ones_are_resolved": ((steps_module, "check_status", _live_ones_are_resolved),),
     "first_lock_wins": ((steps_module, "_refuse", _first_lock_wins),),
@@ -377,7 +377,7 @@ COMMIT_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "reads_beside_writes": ((RequestQueue, "unsettled_keys", _returning(frozenset())),),
     "late_commit_not_fenced": ((Committer, "_fence", lambda original: lambda *_: asyncio.sleep(0, False)),),
     "scans_end_with_their_region": CLUSTER_MUTANTS["scans_end_with_their_region"],
-    "scans_skip_locks": ((MvccReader, "_check_range", _scans_skip_locks),),
+    "scans_skip_locks": ((MvccReader, "_check_spans", _scans_skip_locks),),
     "scans_pass_writes": ((RequestQueue, "_order_behind_writes", _scans_pass_writes),),
     "scans_unconfirmed": ((ReadQueue, "ask_index", _scans_unconfirmed),),
     "expect_ignores_version": CLUSTER_MUTANTS["expect_ignores_version"],

@@ -180,6 +180,12 @@ RAFT_LOG: Table = {
 STORE: Table = {
     "_ext.cluster.checks.ITEMS_MAX": (1, 2),
     "_ext.cluster.sweep.POINTS_MAX": (0, 1),
+    "cluster.mvcc.dead_runs.DEATHS_MAX": (1, 3),
+    "cluster.mvcc.dead_runs.MISSED_MAX": (0, 2),
+    "cluster.mvcc.dead_runs.RUNS_MAX": (1, 3),
+    "cluster.mvcc.locks.FEW_LOCKS_MAX": (0, 2),
+    "cluster.mvcc.sources.DEAD_ROWS_MIN": (1, 3),
+    "cluster.mvcc.sources.VERSIONS_MAX": (1, 3),
     "cluster.mvcc.ranges.REWRITES_MAX": (1, 2),
     "cluster.mvcc.reader._VERSIONS_MORE": (1, 2),
     "cluster.mvcc.requests.LOCKS_AT_ONCE": (1, 2),
@@ -248,7 +254,6 @@ STORE: Table = {
     "cluster.raftstore.watch.watchers.PAGE_ROWS_MAX": (2, 5),
     "cluster.raftstore.watch.watchers.RANGE_LOCKS_MAX": (0, 1),
     "cluster.raftstore.watch.watchers.READERS_MAX": (1,),
-    "cluster.raftstore.watch.watchers.STORE_LOCKS_MAX": (0, 1),
 }
 
 CONTROL: Table = {

@@ -35,6 +35,7 @@ from nokv.cluster.control import RangeSafePoints
 from nokv.cluster.metaroot.events import RegionMergeCommitted, RegionPublished, RootEvent
 from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.cluster.mvcc.counting import write_counted
+from nokv.cluster.mvcc.dead_runs import DeadRuns
 from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.raft import ConfChange, ConfChangeV2, ConfState, Entry, EntryKind, decode_conf_change
 from nokv.cluster.raftstore.data.commit_index import CommitIndex
@@ -283,9 +284,10 @@ class Applier:
         return None
 
     def _load_view(self) -> None:
-        """Replace `view` and `reader`, because the region's range or all of its data has changed."""
+        """Replace `view`, `dead_runs` and `reader`, because the region's range or all of its data has changed."""
         self.view = region_view(self.db, self.region or _NO_KEYS)
-        self.reader = MvccReader(self.view, self.locked_keys)
+        self.dead_runs = DeadRuns()
+        self.reader = MvccReader(self.view, self.locked_keys, self.dead_runs)
 
     def _apply_writes(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         """Add an entry with plain writes or with the records of transactions to `batch`."""
@@ -331,11 +333,13 @@ class Applier:
         return outcome
 
     def _write(self, batch: WriteBatch, state: ApplyState) -> None:
-        """Write `batch` with the apply state, and keep the indexes of watchers and of range deletes up to date."""
+        """Write `batch` with the apply state, and update the indexes of watchers, range deletes and dead runs."""
         batch.put(self._applied_key, encode_applied(state), self._meta.family)
         if self.index is not None:
             self.index.add_rows(batch)
         self.db.write(batch, log=False)
+        if self.dead_runs.needs_writes:
+            self.dead_runs.written(batch, self._write_family)
         if self.view.ranges.records:
             self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
 

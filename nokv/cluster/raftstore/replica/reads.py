@@ -39,7 +39,6 @@ from nokv.cluster.keyspace import intersection
 from nokv.cluster.multiraft.host import MultiRaftHost
 from nokv.cluster.mvcc import TS_MAX, MvccReader
 from nokv.cluster.mvcc.counting import present_token
-from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.raft import ReadState
 from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, run_scan, wants_versions
@@ -51,7 +50,6 @@ from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.request import ReadCommand, ReadRequest, Replies, WriteRequest, WriteState
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.timestamps import physical_ms
-from nokv.engine.handles import Snapshot
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -371,29 +369,39 @@ class ReadQueue:
         )
         self._runtime.key_loads.add(load)
 
-    def _scan_of_snapshot(self, request: ReadRequest, lifetimes: Lifetimes) -> tuple[Snapshot, _Slices]:
-        """Prepare a read of the current state that later entries do not affect. The caller closes the snapshot."""
-        snapshot = self._applier.db.snapshot()
-        view = self._applier.view.at(snapshot)
-        reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
-        return snapshot, _run_commands(view, reader, request, lifetimes)
+    def _scan_of_snapshot(self, request: ReadRequest, lifetimes: Lifetimes) -> tuple[_Slices, Callable[[], None]]:
+        """Prepare a read of the current state that later entries do not affect.
+
+        The caller ends it with the returned function, on the store's thread.
+        """
+        applier, dead_runs = self._applier, self._applier.dead_runs
+        snapshot = applier.db.snapshot()
+        view = applier.view.at(snapshot)
+        fork = dead_runs.fork()
+
+        def end() -> None:
+            snapshot.close()
+            dead_runs.join(fork)
+
+        reader = MvccReader(view, applier.locked_keys.frozen(), fork)
+        return _run_commands(view, reader, request, lifetimes), end
 
     def _scan_on_thread(self, request: ReadRequest) -> None:
         """Run a scan that needs the disk on another thread, from a snapshot of the current state, and answer it."""
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
-        snapshot, slices = self._scan_of_snapshot(request, lifetimes)
+        slices, end_scan = self._scan_of_snapshot(request, lifetimes)
         results = b""
 
         def read() -> None:
             nonlocal results
-            with snapshot:
-                try:
-                    while self._runtime.now_ns() < request.deadline_ns:
-                        next(slices)
-                except StopIteration as end:
-                    results = end.value
+            try:
+                while self._runtime.now_ns() < request.deadline_ns:
+                    next(slices)
+            except StopIteration as end:
+                results = end.value
 
         def loaded() -> None:
+            end_scan()
             is_full = request.stream is not None and request.stream.full
             if not results or is_full or self.closed or request.deadline_ns <= self._runtime.now_ns():
                 self._retry(request)
@@ -409,7 +417,7 @@ class ReadQueue:
 
     def _begin_long(self, request: ReadRequest, lifetimes: Lifetimes) -> None:
         """Begin a long scan again, from a snapshot, and run one slice of it at a time between other work."""
-        snapshot, slices = self._scan_of_snapshot(request, lifetimes)
+        slices, end_scan = self._scan_of_snapshot(request, lifetimes)
 
         def run_slice() -> bool:
             """Return True if another slice must follow."""
@@ -427,7 +435,7 @@ class ReadQueue:
                 self._send(request, end.value, lifetimes)
             except Exception as error:
                 self._failed(request, error)
-            snapshot.close()
+            end_scan()
             return False
 
         self._runtime.in_steps(run_slice)

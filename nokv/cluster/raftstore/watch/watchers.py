@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import NamedTuple, cast
 
@@ -61,10 +61,8 @@ PAGE_ROWS_MAX = 32_768
 """A page also ends after this many rows of the index, which may be those of other ranges."""
 AT_ONCE_ROWS_MAX = 256
 """A page of more rows than this is left to another thread."""
-STORE_LOCKS_MAX = 4096
-"""If the store has more locked keys than this, a request is left to another thread."""
 RANGE_LOCKS_MAX = 256
-"""The same limit for the locked keys in the range of the request."""
+"""If its range has more locked keys than this, a request is left to another thread."""
 
 _READ_TS = attrgetter("request.read_ts")
 _Locks = Iterable[tuple[bytes, bytes | None]]
@@ -245,20 +243,19 @@ class Watchers:
     def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
         """Return the page and whether more changes follow, or None if it needs the disk, many rows or many locks."""
         view, locked = peer.applier.view, peer.applier.locked_keys
-        high = waiter.high
-        if len(locked) > STORE_LOCKS_MAX:
-            return None
-        keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
-        if len(keys) > RANGE_LOCKS_MAX:
-            return None
 
         def read() -> tuple[ChangePage, bool] | None:
+            locks = []
+            if locked:
+                in_range = locked.locks_in(view.family(FAMILY_LOCK), waiter.low, waiter.high)
+                locks = list(islice(in_range, RANGE_LOCKS_MAX + 1))
+            if len(locks) > RANGE_LOCKS_MAX:
+                return None
             found = _Found(changes=[], next_row=None)
             if waiter.has_nothing_in is not index:
                 found = _find(view, index, waiter, AT_ONCE_ROWS_MAX)
             if found.next_row is not None and _size_of(found.changes) < _page_bytes(waiter):
                 return None  # The limit of rows was reached before the page was full.
-            locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
             return _page(view, waiter, found, locks, peer.applied.max_ts), found.next_row is not None
 
         try:

@@ -98,7 +98,6 @@ def test_a_lock_blocks_the_readers_that_its_commit_may_precede():
     record = encode_lock(replace(LOCK, start_ts=5, min_commit_ts=0))
     assert [locks.blocks_reader(record, *more) for more in ((4, ()), (5, ()), (5, (5,)))] == [False, True, False]
     locked = locks.LockedKeys([b"a", b"b", b"c", b"stale"])
-    assert list(locked.between(b"b", b"c")) == [b"b"] and list(locked.between(b"c", None)) == [b"c", b"stale"]
     locked.load(Region().view)
     assert not locked
 

@@ -43,8 +43,9 @@ def page_of(sim, answer):
     return decode_page(packed)
 
 
-@pytest.mark.parametrize("prefix, count", [(b"k", watchers.RANGE_LOCKS_MAX + 1), (b"z", watchers.STORE_LOCKS_MAX + 1)])
-def test_the_locks_of_a_large_transaction_are_left_to_another_thread(sim, monkeypatch, prefix, count):
+@pytest.mark.parametrize("prefix", [b"k", b"z"])
+def test_many_locks_in_the_watched_range_are_left_to_another_thread(sim, monkeypatch, prefix):
+    count = watchers.RANGE_LOCKS_MAX + 1
     before_ts = watched_from(sim)
     put_ts = sim.put({b"k": b"v"})
     earliest = do(sim, StepKind.PREWRITE, put_ts + 1, *(b"%s%05d" % (prefix, number) for number in range(count))).ts
@@ -53,7 +54,7 @@ def test_the_locks_of_a_large_transaction_are_left_to_another_thread(sim, monkey
     with monkeypatch.context() as patch:
         patch.setattr(watchers, "decode_lock", None)
         answer = ask(sim, before_ts, read_ts=last_ts)
-    assert not answer
+    assert bool(answer) == (prefix == b"z")
     page = page_of(sim, answer)
     assert page.changes == [(put_ts, b"k", b"v", None)]
     if prefix == b"k":
