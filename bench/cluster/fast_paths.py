@@ -34,9 +34,9 @@ def rows_on(db: Any) -> dict[str, Row]:
     backend: ClusterBackend = db._inner.backend
     both = partial(increment, keys=(b"counter", b"z counter"))
 
-    async def in_two_phases(committer: Committer, _parts: object, deadline: float) -> None:
+    async def in_two_phases(committer: Committer, _parts: object, _deadline: float) -> None:
         await backend.deadlines.on_loop()
-        await committer._two_phases(deadline)
+        await committer._two_phases()
 
     return {
         "[parallel commit](#parallel-commit) | `run` over two regions": (

@@ -18,6 +18,7 @@ __all__ = [
     "are_unique",
     "check_sizes",
     "check_step_sizes",
+    "check_transaction_size",
     "coordinator_addresses",
     "from_follower",
     "is_small",
@@ -25,6 +26,8 @@ __all__ = [
 ]
 
 STEP_VALUE_MAX = 8 << 20
+TRANSACTION_KEYS_MAX, TRANSACTION_BYTES_MAX = 2_000_000, 1 << 30
+"""The limits of what one transaction writes. Every replica keeps the locked keys in memory."""
 SMALL_KEYS_MAX, SMALL_BYTES_MAX = 64, 32 << 10
 """The limits of `is_small`."""
 ReadFrom = Literal["leader", "follower"]
@@ -43,6 +46,17 @@ def check_step_sizes(writes: Sequence[Write]) -> None:
                 f" not {len(value):,} bytes: key {key[:40]!r}"
             )
     check_sizes(writes)
+
+
+def check_transaction_size(writes: Collection[Write]) -> None:
+    """Raise UsageError if these writes are too many or too large for one transaction."""
+    size = sum(len(key) + len(value or b"") for key, value in writes)
+    if len(writes) > TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
+        raise UsageError(
+            f"a transaction on a cluster writes at most {TRANSACTION_KEYS_MAX:,} keys and {TRANSACTION_BYTES_MAX:,}"
+            f" bytes, not {len(writes):,} keys and {size:,} bytes; nothing was written",
+            hint="commit it in parts, load with put_many(pairs, atomic=False), or delete with delete_range",
+        )
 
 
 def is_small(writes: Collection[Write]) -> bool:

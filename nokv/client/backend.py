@@ -339,7 +339,10 @@ class Backend(ABC):
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
-        writes, clock = sorted(dict(pairs).items()), self.deadlines.now
+        clock = self.deadlines.now
+        sorting_from_s = clock()
+        writes = sorted(dict(pairs).items())
+        deadline += clock() - sorting_from_s  # The timeout is for the servers, and this time grows with the pairs.
 
         async def attempt() -> None:
             began_s = clock()

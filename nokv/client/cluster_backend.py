@@ -34,7 +34,7 @@ from nokv.client.routing.sender import Sender
 from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import FOR_LONG, Oracle
-from nokv.client.txn.reads import Reader, Tail
+from nokv.client.txn.reads import Reader, Tail, scan_flags
 from nokv.cluster.keyspace import (
     PLAIN,
     PLAIN_NAME,
@@ -43,7 +43,6 @@ from nokv.cluster.keyspace import (
     Keyspace,
     check_family_name,
     disjoint,
-    in_area,
     own_ranges,
 )
 from nokv.cluster.timestamps import compose
@@ -67,8 +66,6 @@ TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
 LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
-SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16
-"""The flag bits of a scan command, as docs/internals/formats/command.md defines them."""
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
 PLAIN_PAIRS_MAX = 250_000
@@ -429,7 +426,7 @@ class ClusterBackend(Backend):
         return None if values is ALONE else values
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
-        low, high, reverse, limit, values, follower = scan
+        low, high, reverse, limit, _, follower = scan
         # 1. Give up unless one answer of one region is likely to be the whole result. A forward scan with a small limit
         # may try a range that goes beyond its region, because it usually reaches its limit before the border.
         has_small_limit = limit is not None and limit <= TOGETHER_KEYS_MAX
@@ -450,13 +447,8 @@ class ClusterBackend(Backend):
             return None
 
         # 2. Make one attempt.
-        flags = SCAN_REVERSE if reverse else 0
-        if not values:
-            flags |= SCAN_KEYS_ONLY
-        if in_area(low):
-            flags |= SCAN_FAMILIES
         rows = rows_max or min(limit or 0, sys.maxsize)  # 0 means no limit
-        command = (low, high, rows, flags)
+        command = (low, high, rows, scan_flags(scan))
         result = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
         if result is ALONE:
             return None

@@ -33,13 +33,20 @@ class Locator:
         self._lookup = asyncio.Lock()
 
     async def partition(
-        self, items: Sequence[Write], positions: Iterable[int], deadline: float, backoff: Backoff, before: bytes | None
+        self,
+        items: Sequence[Write],
+        positions: Iterable[int],
+        deadline: float,
+        backoff: Backoff,
+        before: bytes | None,
+        group_max: int = 0,
     ) -> list[tuple[Route, list[int]]]:
         """Divide the positions by region, into groups that fit into one message. See `Sender.everywhere`.
 
         With `before`, as in a reverse scan, the item goes to the region just below that key.
         """
-        partition, cache = Partition(items, positions, GROUP_COMMANDS_MAX, GROUP_BYTES_MAX), self._cache
+        commands_max = min(group_max or GROUP_COMMANDS_MAX, GROUP_COMMANDS_MAX)
+        partition, cache = Partition(items, positions, commands_max, GROUP_BYTES_MAX), self._cache
         while (key := partition.next_unrouted()) is not None:
             route = cache.find(key) if before is None else cache.find_before(before)
             partition.route(route or await self._locate(key, before, deadline, backoff))

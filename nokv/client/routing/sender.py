@@ -135,17 +135,20 @@ class Sender:
         *,
         before: bytes | None = None,
         read_ts: int = 0,
+        positions: Sequence[int] | None = None,
+        group_max: int = 0,
     ) -> None:
         """Divide `items` by region, and repeat `act(route, positions)` for each part until it succeeds or cannot.
 
         An item is a key, and any bytes that are sent with it. A reverse scan passes `before`, and its one item goes to
-        the region just below that key. `read_ts` is the timestamp that `act` reads at.
+        the region just below that key. `read_ts` is the timestamp that `act` reads at. `positions` selects some of the
+        items. Unless `group_max` is 0, a part has at most that many.
         """
         await self.deadlines.on_loop()
         backoff = self.deadlines.backoff()
-        remaining: Sequence[int] = range(len(items))
+        remaining = range(len(items)) if positions is None else positions
         while remaining:
-            parts = await self._locator.partition(items, remaining, deadline, backoff, before)
+            parts = await self._locator.partition(items, remaining, deadline, backoff, before, group_max)
             outcomes = Round()
             if len(parts) == 1:
                 route, part = parts[0]

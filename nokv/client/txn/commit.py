@@ -26,7 +26,8 @@ Locks detect conflicts only on the keys that are written. A serializable transac
 those reads at its commit timestamp, while it holds its locks. A *commit by value* has no snapshot at all: it sends a
 digest of each value that it has read, and the leader compares them.
 
-A *step* is one request of these protocols to one region, and a *prewrite* is the step that locks keys.
+A *step* is one request of these protocols to one region, and a *prewrite* is the step that locks keys. A large
+transaction sends its steps in *waves* (waves.py), and its heartbeats keep its locks alive for as long as that takes.
 
 Keys are passed around as their positions in the list of writes. docs/internals/transactions.md has the store's side,
 and explains why every reader sees the commit as atomic.
@@ -35,22 +36,24 @@ and explains why every reader sees the commit as atomic.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any
 
 from nokv._ext.cluster.calls import UNSURE
-from nokv.client.arguments import is_small
-from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on, is_too_old, too_old
-from nokv.client.readset import RangeRead, ReadSet
+from nokv.client.arguments import check_transaction_size, is_small
+from nokv.client.backend import RUN_AGAIN, Commit, conflict_on, is_too_old, too_old
 from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
+from nokv.client.txn.checks import ReadCheck
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of
+from nokv.client.txn.waves import STEP_KEYS_MAX, TimeLimit, waves_of
 from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
 from nokv.errors import Claimed, Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
@@ -59,8 +62,11 @@ __all__ = ["Committer"]
 
 TTL_MS = 3_000
 """A client that sends no heartbeat for this long counts as dead."""
+SLOW_FACTOR = 6
+SLOW_TTL_MS_MAX = 60_000
+"""On a busy machine, a large commit may be silent for SLOW_FACTOR times its slowest step so far, up to this limit."""
 FINISH_S = 10.0
-"""The time limit for the cleanup after the outcome is certain. Readers finish whatever is left."""
+"""The time limit for each wave of the cleanup after the outcome is certain. Readers finish whatever is left."""
 PRIMARY = 0
 """The position of the primary key among the writes."""
 
@@ -83,6 +89,8 @@ class Committer:
     - A parallel commit has no reads to repeat and no ranges, because it happens as soon as its last lock exists.
     - If the reads were repeated, at `_checked_ts`, the transaction commits at exactly that timestamp or not at all.
     """
+
+    _limit: TimeLimit  # set by `commit`
 
     def __init__(
         self,
@@ -113,12 +121,16 @@ class Committer:
         self._doubt = Doubt()
         self._overtaking = Overtaking()
         self._committed_ts = 0
+        self._is_large = False  # its writes need several waves
+        self._sent = len(commit.writes)  # No prewrite was sent for the keys from this position on.
+        self._slowest_s = 0.0  # the longest time that a prewrite or a heartbeat has taken
 
     async def commit(self, deadline: float, first: FirstAttempt | None = None) -> int:
         """Commit the transaction, and return its commit timestamp.
 
         Conflict means that nothing was written, and Indeterminate that the outcome is unknown.
         """
+        self._limit = TimeLimit(self._sender.deadlines, deadline)
         with self._doubt:
             try:
                 await self._choose_protocol(first, deadline)
@@ -128,7 +140,7 @@ class Committer:
                 may_still_commit = self._doubt.unsure and (self._values is not None or is_too_old(error))
                 if not may_still_commit:
                     raise
-                has_committed = await self._fence(deadline)
+                has_committed = await self._fence(self._limit.deadline)
                 if not has_committed:
                     raise
             finally:
@@ -169,7 +181,7 @@ class Committer:
             await self._in_parallel(parts or self._steps.divide(self._writes) or [], deadline)
         else:
             await self._sender.deadlines.on_loop()
-            await self._two_phases(deadline)
+            await self._two_phases()
 
     async def _fence(self, deadline: float) -> bool:
         """Roll back an unanswered commit whose repetition was refused. Return True if it has committed already.
@@ -215,9 +227,6 @@ class Committer:
         """Return the keys of these writes without their values, for the steps that follow the prewrite."""
         writes = [self._writes[position] for position in positions]
         return [(key, None) for key, _ in writes]
-
-    def _positions_except(self, positions: set[int]) -> list[int]:
-        return [position for position in range(len(self._writes)) if position not in positions]
 
     def _expiries_of(self, writes: Sequence[Mutation]) -> dict[bytes, int]:
         if not self._expiries:
@@ -293,7 +302,7 @@ class Committer:
             if not has_all_locks:
                 heartbeats = self._stay_alive()
                 try:
-                    min_commit_ts = max(min_commit_ts, await self._prewrite(deadline, locked))
+                    min_commit_ts = max(min_commit_ts, await self._prewrite(locked))
                 finally:
                     heartbeats.cancel()
             self._committed_ts = min_commit_ts
@@ -386,14 +395,15 @@ class Committer:
         await self._commit_others(set(committed))
 
     # -- several regions, in two phases -------------------------------------------------------------------------------
-    async def _two_phases(self, deadline: float) -> None:
+    async def _two_phases(self) -> None:
         """Lock everything, and then commit the primary key. The other keys are committed in the background."""
+        check_transaction_size(self._writes)
         heartbeats = self._stay_alive()
         try:
-            min_commit_ts = await self._lock_all(deadline)
+            min_commit_ts = await self._lock_all()
             if self._committed_ts:  # the one-step commit had succeeded before the region was split
                 return
-            committed = await self._commit_primary(min_commit_ts, deadline)
+            committed = await self._commit_primary(min_commit_ts)
         except (Exception, asyncio.CancelledError):
             self._clean_up_with(self._settle())
             raise
@@ -401,98 +411,61 @@ class Committer:
             heartbeats.cancel()
         self._clean_up_with(self._commit_others(committed))
 
-    async def _lock_all(self, deadline: float) -> int:
+    async def _lock_all(self) -> int:
         """Lock the keys and the ranges, and return the earliest possible commit timestamp."""
-        lock_keys = partial(self._prewrite, deadline, set())
+        lock_keys = partial(self._prewrite, set())
         if self._ranges is None:
             return await lock_keys()
-        lock_ranges = partial(self._ranges.lock, self._start_ts, self._primary, self._ttl_ms, self._give_way, deadline)
+        lock_ranges = partial(self._ranges.lock, self._start_ts, self._primary, self._ttl_ms, self._give_way)
         if self._has_read or len(self._writes) > 1 or self._steps.contended:
-            return max(await lock_keys(), await lock_ranges())
+            return max(await lock_keys(), await lock_ranges(self._limit.deadline))
         # A plain range delete takes both at once. If two of them block each other, the later one gives way.
-        tasks = [asyncio.ensure_future(lock_keys()), asyncio.ensure_future(lock_ranges())]
+        tasks = [asyncio.ensure_future(lock_keys()), asyncio.ensure_future(lock_ranges(self._limit.deadline))]
         try:
             return max(await asyncio.gather(*tasks))
         finally:
             for task in tasks:
                 task.cancel()
 
-    async def _commit_primary(self, min_commit_ts: int, deadline: float) -> set[int]:
+    async def _commit_primary(self, min_commit_ts: int) -> set[int]:
         """Commit the primary key and the keys that are sent in the same request. Return their positions."""
         committed: set[int] = set()
 
         async def commit(route: Route, positions: list[int]) -> None:
             nonlocal min_commit_ts
-            if PRIMARY not in positions:
-                return
-            while not self._committed_ts:
-                commit_ts = await self._commit_timestamp(min_commit_ts, deadline)
-                answer = await self._decide(route, self._primary_commit_step(positions, commit_ts), deadline)
+            if PRIMARY in positions:
+                step = self._primary_commit_step(positions, commit_ts)
+                answer = await self._decide(route, step, self._limit.deadline)
                 min_commit_ts = answer.ts  # if a reader has pushed the commit, the next attempt needs this timestamp
-            committed.update(positions)
+                if self._committed_ts:
+                    committed.update(positions)
 
-        await self._sender.everywhere(self._writes, commit, deadline)
+        # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.
+        while not self._committed_ts:
+            commit_ts = await self._commit_timestamp(min_commit_ts)
+            await self._sender.everywhere(self._writes[:STEP_KEYS_MAX], commit, self._limit.deadline)
         return committed
 
     def _primary_commit_step(self, positions: list[int], commit_ts: int) -> CommitLocks:
         """Return the step that commits these keys, of which the first is the primary key, and records the outcome."""
         return CommitLocks(self._start_ts, self._keys_at(positions), commit_ts=commit_ts, records_outcome=True)
 
-    async def _commit_timestamp(self, min_commit_ts: int, deadline: float) -> int:
+    async def _commit_timestamp(self, min_commit_ts: int) -> int:
         """Return a commit_ts of at least `min_commit_ts`, at which all reads of the transaction still hold."""
         if not self._reads:
-            return max(min_commit_ts, await self._oracle.timestamp(deadline, UNREAD_MS))
-        # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.
+            return max(min_commit_ts, await self._oracle.timestamp(self._limit.deadline, UNREAD_MS))
         while not self._checked_ts or self._checked_ts < min_commit_ts:
-            timestamp = await self._oracle.timestamp(deadline, UNREAD_MS)
+            timestamp = await self._oracle.timestamp(self._limit.deadline, UNREAD_MS)
             self._steps.checking[timestamp] = self._start_ts  # lets these reads pass the transaction's own locks
             if self._checked_ts:  # a reader has pushed the commit beyond the last check
                 self._steps.pushed.add(timestamp)
             try:
-                await self._check_reads(self._reads, timestamp, deadline)
+                await ReadCheck(self._sender, self._reader, timestamp, self._limit).run(self._reads)
             finally:
                 del self._steps.checking[timestamp]
                 self._steps.pushed.discard(timestamp)
             self._checked_ts = timestamp
         return self._checked_ts
-
-    async def _check_reads(self, reads: ReadSet, timestamp: int, deadline: float) -> None:
-        """Repeat the reads at `timestamp`, and raise Conflict if an answer differs."""
-        keys = list(reads.values)
-        values = await self._reader.read_keys(keys, timestamp, deadline, False)  # not from a follower
-        for key, value in zip(keys, values, strict=True):
-            if value != reads.values[key]:
-                raise conflict_on(key, "{} has changed since it was read")
-        if reads.expiries:
-            from nokv.client.txn.listings import expiries_of
-
-            expiries = await expiries_of(self._sender, list(reads.expiries), timestamp, deadline)
-            for key, expiry in reads.expiries.items():
-                if expiries.get(key) != expiry:
-                    raise conflict_on(key, "{} has another time to live now")
-        if reads.version_tokens:
-            from nokv.client.txn.versions import version_tokens_of
-
-            tokens = await version_tokens_of(self._sender, list(reads.version_tokens), timestamp, deadline)
-            for key, token in tokens.items():
-                if token != reads.version_tokens[key]:
-                    raise conflict_on(key, "{} has another version now")
-        for read in reads.ranges:
-            if not read.same_pairs(await self._scan_again(read, timestamp, deadline)):
-                raise Conflict(
-                    "a range has changed since it was scanned", first=read.low, end=read.high or None, hint=RUN_AGAIN
-                )
-
-    async def _scan_again(self, read: RangeRead, timestamp: int, deadline: float) -> RangeRead:
-        """Repeat a scan at `timestamp`, as far as the transaction had followed it."""
-        again = RangeRead(read.low, read.high, reverse=read.reverse)
-        limit = None if read.complete else read.count
-        if limit != 0:
-            scan = Scan(read.low, read.high, reverse=read.reverse, limit=limit, values=read.values)
-            async for page in self._reader.pages_until(scan, timestamp, deadline):
-                for key, value in page:
-                    again.add(key, value)
-        return again
 
     # -- taking locks, for both protocols -----------------------------------------------------------------------------
     def _prewrite_step(self, positions: list[int]) -> Prewrite:
@@ -514,13 +487,16 @@ class Committer:
             step.secondaries = self._written_keys()[1:] if PRIMARY in positions else []
         return step
 
-    async def _prewrite(self, deadline: float, locked: set[int]) -> int:
+    async def _prewrite(self, locked: set[int]) -> int:
         """Lock every key whose position is not in `locked`, and return the earliest possible commit timestamp."""
         min_commit_ts = 0
+        limit = self._limit
+        waves = waves_of(self._writes)
+        self._is_large = len(waves) > 1
 
         async def lock(route: Route, positions: list[int]) -> None:
             nonlocal min_commit_ts
-            region_ts = await self._lock_in_region(route, positions, deadline)
+            region_ts = await self._lock_in_region(route, positions)
             min_commit_ts = max(min_commit_ts, region_ts)
             locked.update(positions)
 
@@ -528,26 +504,32 @@ class Committer:
             if PRIMARY in positions:
                 await lock(route, positions)
 
-        # A writer that has read nothing waits for locks. It queues at its primary key while it holds no other lock.
-        if not self._has_read and PRIMARY not in locked:
-            await self._sender.everywhere(self._writes, lock_primary, deadline)
-        missing = self._positions_except(locked)
-
-        async def lock_missing(route: Route, indexes: list[int]) -> None:
-            await lock(route, [missing[index] for index in indexes])
-
-        await self._sender.everywhere([self._writes[position] for position in missing], lock_missing, deadline)
+        for wave in limit.each(waves):
+            if not self._parallel:  # A parallel commit may have sent all its prewrites before.
+                self._sent = wave.stop
+            # A writer that has read nothing waits for locks. It queues at its primary key while it holds no other
+            # lock. A large one begins there too, because its heartbeats count only once that key is locked.
+            if PRIMARY not in locked and (self._is_large or not self._has_read):
+                await self._sender.everywhere(
+                    self._writes[: min(wave.stop, STEP_KEYS_MAX)], lock_primary, limit.deadline
+                )
+            missing = [position for position in wave if position not in locked]
+            await self._sender.everywhere(
+                self._writes, lock, limit.deadline, positions=missing, group_max=STEP_KEYS_MAX
+            )
         return min_commit_ts
 
-    async def _lock_in_region(self, route: Route, positions: list[int], deadline: float) -> int:
+    async def _lock_in_region(self, route: Route, positions: list[int]) -> int:
         """Send one prewrite, and return the earliest commit timestamp. Raise Again if it must be repeated."""
         doubt = self._doubt if self._parallel else None  # each lock of a parallel commit may be the one that commits
+        began_s = self._sender.deadlines.now()
         try:
-            answer = await self._steps.ask(route, self._prewrite_step(positions), deadline, doubt)
+            answer = await self._steps.ask(route, self._prewrite_step(positions), self._limit.deadline, doubt)
         except Again as again:
             self._give_way(again.cause)
             self._stop_if_overtaken(again.cause)
             raise
+        self._note_time_since(began_s)
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
         elif answer.outcome is not Outcome.DONE:
@@ -584,15 +566,17 @@ class Committer:
 
     async def _commit_others(self, committed: set[int]) -> None:
         """Commit the ranges, and the keys whose positions are not in `committed`. Then remove the outcome record."""
-        deadline = self._cleanup_deadline()
-        others = self._keys_at(self._positions_except(committed))
+        limit = TimeLimit(self._sender.deadlines, self._cleanup_deadline())
         commit_step = partial(CommitLocks, self._start_ts, commit_ts=self._committed_ts)
-        finished = await self._finish_keys(commit_step, others, deadline)
+        finished = True
+        for wave in limit.each(waves_of(self._writes)):
+            others = self._keys_at(position for position in wave if position not in committed)
+            finished &= await self._finish_keys(commit_step, others, limit.deadline)
         if self._ranges is not None:
-            await self._ranges.resolve(self._start_ts, self._committed_ts, deadline)
+            await self._ranges.resolve(self._start_ts, self._committed_ts, limit.deadline)
         if finished:  # otherwise locks may be left, and their readers need the outcome
             forget_step = partial(Forget, self._start_ts)
-            self._finishing.start(self._finish_keys(forget_step, self._keys_at([PRIMARY]), deadline))
+            self._finishing.start(self._finish_keys(forget_step, self._keys_at([PRIMARY]), limit.deadline))
 
     async def _finish_keys(
         self, step_for: Callable[[list[Mutation]], Step], keys: Sequence[Mutation], deadline: float
@@ -622,25 +606,29 @@ class Committer:
 
     async def _settle(self) -> None:
         """Clean up after the caller has given up. Roll back, unless the primary key turns out to be committed."""
-        deadline = self._cleanup_deadline()
-        answer = await self._steps.roll_back(self._primary, self._start_ts, deadline)
+        limit = TimeLimit(self._sender.deadlines, self._cleanup_deadline())
+        answer = await self._steps.roll_back(self._primary, self._start_ts, limit.deadline)
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
             await self._commit_others(set())
             return
 
-        async def roll_back(route: Route, positions: list[int]) -> None:
-            await self._steps.ask(route, RollBack(self._start_ts, self._keys_at(positions)), deadline)
-
         if self._ranges is not None:
-            await self._ranges.resolve(self._start_ts, 0, deadline)  # A commit timestamp of 0 rolls back.
-        await self._sender.everywhere(self._writes, roll_back, deadline)
+            await self._ranges.resolve(self._start_ts, 0, limit.deadline)  # A commit timestamp of 0 rolls back.
+        for wave in limit.each(waves_of(self._writes[: self._sent])):
+            keys = [key for key, _ in self._writes[wave.start : wave.stop]]
+            await self._steps.everywhere(keys, partial(RollBack, self._start_ts), limit.deadline)
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     def _ttl_ms(self) -> int:
         """Return the ttl for the transaction's locks, which counts from start_ts."""
         age_s = self._sender.deadlines.now() - self._commit.began_s
-        return int(age_s * 1000) + TTL_MS
+        slow_ms = min(int(SLOW_FACTOR * self._slowest_s * 1000), SLOW_TTL_MS_MAX) if self._is_large else 0
+        return int(age_s * 1000) + max(TTL_MS, slow_ms)
+
+    def _note_time_since(self, due_s: float) -> None:
+        """Note how long a step has taken since it was due. The next heartbeat may take as long, or longer."""
+        self._slowest_s = max(self._slowest_s, self._sender.deadlines.now() - due_s)
 
     def _stay_alive(self) -> asyncio.Task[None]:
         """Keep the transaction's records from being collected, and start its heartbeats."""
@@ -649,15 +637,23 @@ class Committer:
 
     async def _send_heartbeats(self) -> None:
         """Extend the primary key's lock three times per time to live, until the task is cancelled."""
-        ttl_s = TTL_MS / 1000
-        while True:
-            await asyncio.sleep(ttl_s / 3)
-            deadline = asyncio.get_running_loop().time() + ttl_s
+        clock, ttl_s = self._sender.deadlines.now, TTL_MS / 1000
+
+        async def extend(route: Route) -> None:
+            # Each attempt has its own ttl, because the search for a new leader may have used up that of the first.
             step = Heartbeat(self._start_ts, self._keys_at([PRIMARY]), lock_ttl_ms=self._ttl_ms())
-            try:
-                await self._steps.one(self._primary, step, deadline)
-            except NoKVError:
-                continue  # try again; if a reader rolls us back meanwhile, the commit reports it
+            await self._steps.ask(route, step, deadline)
+
+        due_s = clock() + ttl_s / 3
+        while True:
+            await asyncio.sleep(due_s - clock())
+            self._note_time_since(due_s)  # The program may have blocked the event loop.
+            sent_s = clock()
+            deadline = sent_s + ttl_s
+            with contextlib.suppress(NoKVError):  # If a reader rolls the transaction back, the commit reports that.
+                await self._sender.at(self._primary, extend, deadline)
+            self._note_time_since(due_s)
+            due_s = sent_s + ttl_s / 3
 
 
 def _lost(answer: Answer) -> Conflict:

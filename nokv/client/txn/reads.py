@@ -25,7 +25,20 @@ from nokv.client.txn.oracle import Oracle
 from nokv.cluster.keyspace import AREA_END, AREA_START, in_area
 from nokv.errors import AmbiguousTimestamp, Corruption
 
-__all__ = ["Reader", "Tail"]
+__all__ = ["Reader", "Tail", "scan_flags"]
+
+SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16
+"""The flag bits of a scan command, as docs/internals/formats/command.md defines them."""
+
+
+def scan_flags(scan: Scan) -> int:
+    """Return the flags of the command for a scan."""
+    flags = SCAN_REVERSE if scan.reverse else 0
+    if not scan.values:
+        flags |= SCAN_KEYS_ONLY
+    if in_area(scan.low):
+        flags |= SCAN_FAMILIES
+    return flags
 
 
 class Tail(NamedTuple):
@@ -145,10 +158,6 @@ class Reader:
                 high = AREA_START if in_area(high) else high
             done = done or left == 0 or bool(high and low >= high)
             yield pairs
-
-    def pages_until(self, scan: Scan, timestamp: int, deadline: float) -> AsyncIterator[list[Pair]]:
-        """Like `pages`, for a timestamp that the caller holds. Each request gets the time that is left now."""
-        return self.pages(scan, Hold(timestamp), self._sender.deadlines.left(deadline))
 
     def _boundary_in(self, scan: Scan) -> bytes:
         """Return the key at which the scan goes from its first region to its last, if it will read just these two.

@@ -28,6 +28,7 @@ from nokv.client.routing.batches import Batcher
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
+from nokv.client.txn.waves import STEP_KEYS_MAX
 from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.cluster.mvcc.requests import (
     CheckKeys,
@@ -224,7 +225,7 @@ class Steps:
         async def act(route: Route, positions: list[int]) -> None:
             answers.append(await self.ask(route, step_for([mutations[position] for position in positions]), deadline))
 
-        await self._sender.everywhere(mutations, act, deadline)
+        await self._sender.everywhere(mutations, act, deadline, group_max=STEP_KEYS_MAX)
         return answers
 
     async def roll_back(self, primary: bytes, start_ts: int, deadline: float) -> Answer:

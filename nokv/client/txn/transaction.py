@@ -37,7 +37,7 @@ from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl
-from nokv.client.arguments import check_step_sizes, is_small
+from nokv.client.arguments import SMALL_KEYS_MAX, check_step_sizes, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, stored_ranges, unwrap_conflict
@@ -494,6 +494,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         # 4. Commit.
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
+        if len(writes) > SMALL_KEYS_MAX:  # The timeout is for the servers, and the time so far grows with the writes.
+            deadline = self._deadline()
         pacing = self.backend.pacing
         try:
             if self.gives_way_on and has_read:

@@ -55,7 +55,8 @@ __all__ = ["CLUSTER_MUTANTS", "COMMIT_MUTANTS", "SCRIPTED_MUTANTS"]
 def _secondaries_first(original: Any) -> Any:
     """The other keys are committed before the primary key, which decides."""
 
-    async def commit_primary(self: Committer, earliest: int, deadline: float) -> set[int]:
+    async def commit_primary(self: Committer, earliest: int) -> set[int]:
+        deadline = self._limit.deadline
         commit_ts = max(earliest, await self._oracle.timestamp(deadline, UNREAD_MS))
         others = [(key, None) for key, _ in self._writes[1:]]
 
@@ -64,7 +65,7 @@ def _secondaries_first(original: Any) -> Any:
             await self._steps.ask(route, CommitLocks(self._start_ts, keys, commit_ts=commit_ts), deadline)
 
         await self._sender.everywhere(others, act, deadline)
-        done: set[int] = await original(self, commit_ts, deadline)
+        done: set[int] = await original(self, commit_ts)
         return done
 
     return commit_primary

@@ -48,7 +48,7 @@ class ScriptedRegions:
     def find(self, key):
         return next((route for route in self.routes if route.region.contains(key)), None)
 
-    async def partition(self, items, positions, deadline, backoff, before):
+    async def partition(self, items, positions, deadline, backoff, before, group_max):
         parts = {}
         for at in positions:
             route = self.find(items[at][0])

@@ -51,8 +51,12 @@ class LockReaper:
 
     async def run(self) -> None:
         """Run forever, and check the regions once in CHECK_S."""
+        clock = asyncio.get_running_loop().time
         for check in count(1):
+            slept_from_s = clock()
             await next_period(CHECK_S)
+            if clock() - slept_from_s > 2 * CHECK_S:
+                continue  # The store has stood still, so the heartbeats of live clients may be waiting for it.
             cursors, self._cursors = self._cursors, {}
             if not self._locked and check % RANGE_CHECKS != 0:
                 continue

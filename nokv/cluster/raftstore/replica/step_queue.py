@@ -57,6 +57,12 @@ RECORDS_BYTES_MAX = 4 << 20
 """The steps of one flush share an entry up to about this size."""
 ANSWERS_BYTES_MAX = 24 << 20
 """A group of steps is refused at this size of its answers, each of which may hold a lock with a long value."""
+FLUSH_KEYS_MAX = 1024
+"""Once a flush has carried out steps with this many keys, large steps wait for the next. Raft gets its turn between."""
+SMALL_STEP_KEYS_MAX = 256
+"""A step with no more keys, such as a heartbeat, passes the large steps that wait."""
+NEW_LEADER_GRACE_NS = 2_000_000_000
+"""A new leader takes no client for dead during this time, because heartbeats had no leader to go to."""
 _FRAMING_BYTES = 8
 """An entry needs at most this many bytes for each record, in addition to its key and value."""
 _EVERY_KEY: Any = object()
@@ -98,6 +104,8 @@ class Decisions:
     failed: list[tuple[WriteRequest, NoKVError]] = field(default_factory=list)
     missed: list[WriteRequest] = field(default_factory=list)
     """The steps that need data from the disk. Each waits in the state DISK until its keys are loaded."""
+    is_cut_short: bool = False
+    """True if large steps wait only for the next flush."""
 
 
 class StepQueue:
@@ -118,6 +126,7 @@ class StepQueue:
         self._taken: dict[int, set[bytes]] = {}  # by the id of a proposal: the keys that its records touch
         self._parked: dict[bytes, list[WriteRequest]] = {}  # by a locked key: the writes that wait for it
         self._pushes: dict[int, int] = {}  # by start_ts: how often a commit was too early
+        self._grace_until_ns = 0
 
     @property
     def has_requests(self) -> bool:
@@ -161,6 +170,11 @@ class StepQueue:
         """Forget all proposals, because the leadership is lost."""
         self._taken.clear()
         self.counts = False  # the entry that said so may be lost
+
+    def begin_term(self, now_ns: int) -> None:
+        """Note that this replica has begun to lead, so that the owners of its locks get time to find it."""
+        if self._locked:
+            self._grace_until_ns = now_ns + NEW_LEADER_GRACE_NS
 
     def release(self) -> list[WriteRequest]:
         """Remove and return the held plain writes, so that they try again."""
@@ -216,6 +230,7 @@ class StepQueue:
                 in_flight |= proposed.touched_keys()
         first_plain = _first_arrivals(plain) if plain else {}
         reserved: set[bytes] = set()  # the keys of steps that must wait, so that later steps do not overtake them
+        keys_left = FLUSH_KEYS_MAX
 
         for request in waiting:
             step = request.step
@@ -237,6 +252,8 @@ class StepQueue:
                     and any(first_plain.get(key, request.arrival) < request.arrival for key in keys)
                 )
                 is_behind = behind_plain or (busy and _overlap(busy, keys)) or (reserved and _overlap(reserved, keys))
+                if keys_left <= 0 and len(keys) > SMALL_STEP_KEYS_MAX:
+                    is_behind = decided.is_cut_short = True
                 if is_behind or request.state is _DISK:
                     if request.state is not _DISK:
                         request.state = _EARLIER_WRITE
@@ -245,6 +262,7 @@ class StepQueue:
                     continue
 
                 # 3. Carry it out. Only a step whose keys have been loaded once may wait for the disk.
+                keys_left -= len(keys)
                 if request.missed:
                     has_written = self._carry_out(request, step, decided, now_ns)
                 else:
@@ -287,6 +305,8 @@ class StepQueue:
             request.commit_ts = run.commit_ts  # the earliest one, so that a read waits if it may see any member
             newest_ts = run.newest_ts
         else:
+            if now_ns < self._grace_until_ns and isinstance(step, CheckStatus):
+                step = replace(step, now_ts=step.start_ts, lock_expired=False)
             answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
             may_wait = answer.outcome is Outcome.LOCKED and _waits_for_locks(step, records)
             if may_wait:

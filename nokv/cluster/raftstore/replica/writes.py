@@ -283,6 +283,8 @@ class WriteQueue:
         decided = Decisions(newest_ts, self._timestamps.now_ms())
         if steps.waiting:
             steps.run(self.in_log(), self._plain, decided, now_ns)
+            if decided.is_cut_short:
+                self._wake()
         for write in decided.writes:
             self.newest_ts = max(self.newest_ts, write.ts)
             proposal_id = self._runtime.new_id()
@@ -460,6 +462,7 @@ class WriteQueue:
         """Answer what this replica proposed in earlier terms. It leads again and has applied an entry of its term."""
         for proposal_id in list(self._proposed):
             self._refuse(proposal_id, Indeterminate(f"region {self._region_id}: another leader came in between"))
+        self.steps.begin_term(self._runtime.now_ns())
 
     def expire(self, now_ns: int, *, leads: bool) -> None:
         """Answer the requests whose deadline has passed. A proposed write stays, because reads must wait for it."""
