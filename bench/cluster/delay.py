@@ -34,14 +34,14 @@ BORDER = b"m"
 KEYS = [b"%s%d" % (letter, number) for letter in (b"l", b"m") for number in range(5)]
 
 
-async def _relay(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _relay(port: int, delay_s: float, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         loop, due = asyncio.get_running_loop(), 0.0
         with suppress(OSError):
             while data := await source.read(1 << 16):
-                due = max(loop.time() + DELAY_S, due + 1e-6)  # timers with equal times have no order
+                due = max(loop.time() + delay_s, due + 1e-6)  # timers with equal times have no order
                 loop.call_at(due, lambda data=data: sink.is_closing() or sink.write(data))  # type: ignore[misc]
-        loop.call_later(2 * DELAY_S, sink.close)
+        loop.call_later(2 * delay_s, sink.close)
 
     try:
         server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
@@ -51,22 +51,22 @@ async def _relay(port: int, reader: asyncio.StreamReader, writer: asyncio.Stream
     await asyncio.gather(pump(reader, server_writer), pump(server_reader, writer))
 
 
-def relays(addresses: Iterable[str]) -> Callable[[str], str]:
+def relays(addresses: Iterable[str], delay_s: float = DELAY_S) -> Callable[[str], str]:
     """Start a relay for each address, and return a function that replaces these addresses in a text by their relays."""
     found = {}
     for address in addresses:
         (port,) = free_ports(1)
-        relay = partial(_relay, int(address.rpartition(":")[2]))
+        relay = partial(_relay, int(address.rpartition(":")[2]), delay_s)
         LoopThread.shared().run(asyncio.start_server(relay, "127.0.0.1", port))
         found[address] = f"127.0.0.1:{port}"
     return partial(re.sub, r"127\.0\.0\.1:\d+", lambda match: found.get(match[0], match[0]))
 
 
 @contextmanager
-def two_regions(directory: Path, *, delayed: bool) -> Iterator[str]:
+def two_regions(directory: Path, *, delayed: bool, delay_s: float = DELAY_S) -> Iterator[str]:
     """Run a cluster of three stores whose keys are split at BORDER, and yield its address."""
     cluster = LocalCluster.create(directory, meta_roots=1)
-    far = relays(record.address for record in cluster.records if delayed)
+    far = relays((record.address for record in cluster.records if delayed), delay_s)
     for record in cluster.records:
         words = record.arguments
         record.arguments = [word if words[at - 1] == "--addr" else far(word) for at, word in enumerate(words)]

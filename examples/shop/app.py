@@ -35,7 +35,7 @@ def create_app(address: str = "") -> FastAPI:
 
     @cache.memoize(expire=5, name="takings", ignore=["shop"])
     def render_takings() -> str:
-        rows = (f"<tr><td>{html.escape(item)}<td>{cents / 100:.2f}" for item, cents in shop.takings.items())
+        rows = (f"<tr><td>{html.escape(item)}<td>{cents / 100:.2f}" for item, cents in shop.cents_by_item().items())
         return f"<!doctype html><title>Takings</title><table>{''.join(rows)}</table>"
 
     @app.get("/takings", response_class=HTMLResponse)

@@ -1,10 +1,16 @@
 """The records of a small shop, and all that is done with them. Nothing here depends on the kind of store."""
 
+import random
+from collections import Counter
+from functools import partial
 from uuid import UUID
 
 from pydantic import BaseModel, Field
 
 import nokv
+
+CHOICES = 100
+"""A worker takes any of the first so many jobs, and adds to any of so many shares. Workers then rarely meet."""
 
 
 class Order(BaseModel):
@@ -19,7 +25,7 @@ class Shop:
         self.orders = db.family("orders", create=True).typed(key=UUID, value=Order)
         self.by_customer = db.family("by_customer", create=True).typed(key=(str, UUID), value=bytes)
         self.unbilled = db.family("unbilled", create=True).typed(key=UUID, value=Order)  # the queue of jobs
-        self.takings = db.family("takings", create=True).typed(key=str, value=int)  # cents by item
+        self.takings = db.family("takings", create=True).typed(key=(str, int), value=int)  # cents by item and share
 
     def place(self, number: UUID, order: Order) -> None:
         """Store an order with its index entry and its job. Placing it again changes nothing."""
@@ -52,12 +58,23 @@ class Shop:
     def bill_one(self) -> bool:
         """Do one job, and return False if there is none. The job goes in the transaction that has its effect."""
 
-        def change(txn: nokv.api.Transaction) -> bool:
-            for number, order in self.unbilled.within(txn).scan(limit=1):
-                takings = self.takings.within(txn)
-                takings[order.item] = takings.get(order.item, 0) + order.cents
-                self.unbilled.within(txn).delete(number)
-                return True
-            return False
+        def bill(number: UUID, txn: nokv.api.Transaction) -> bool:
+            order = self.unbilled.within(txn).pop(number, None)
+            if order is None:
+                return False  # Another worker was faster.
+            takings, share = self.takings.within(txn), (order.item, random.randrange(CHOICES))
+            takings[share] = takings.get(share, 0) + order.cents
+            return True
 
-        return self.db.run(change)
+        # The scan is outside the transaction, which would otherwise conflict with every change of these jobs.
+        while numbers := list(self.unbilled.scan(limit=CHOICES, values=False)):
+            if self.db.run(partial(bill, random.choice(numbers))):
+                return True
+        return False
+
+    def cents_by_item(self) -> Counter[str]:
+        """Return the takings, with the shares of each item added up."""
+        totals: Counter[str] = Counter()
+        for (item, _), cents in self.takings.items():
+            totals[item] += cents
+        return totals

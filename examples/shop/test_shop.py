@@ -17,7 +17,7 @@ def test_an_order_that_is_placed_twice_is_billed_once(nokv_db):
     for is_new in (True, False):
         shop.place(number, TEA)
         assert shop.bill_one() == is_new
-    assert dict(shop.takings) == {TEA.item: 450}
+    assert shop.cents_by_item() == {TEA.item: 450}
 
 
 @pytest.fixture(params=["directory", "cluster"])

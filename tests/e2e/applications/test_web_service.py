@@ -137,7 +137,9 @@ class Site:
             for order in self.orders.values():
                 takings[order["item"]] += order["cents"]
             assert dict(orders) == self.orders
-            assert dict(view("takings", str, int)) == takings
+            for (item, _), cents in view("takings", (str, int), int).items():
+                takings[item] -= cents
+            assert not any(takings.values())
             index = set(view("by_customer", (str, UUID), bytes))
             assert index == {(order["customer"], number) for number, order in self.orders.items()}
 
