@@ -1,7 +1,7 @@
 """Measure the rate of one hot counter, with `increment` and with `run`: `python -m bench.cluster.counter`.
 
-The tasks of one asyncio client add 1 to the same key, on three stores. The two ways alternate, and a cell is the
-median of the rounds.
+The tasks of one asyncio client add 1 to the same key, on three stores. The ways alternate, and a cell is the
+median of the rounds. Plain puts of one key show what the cheapest write costs.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,10 @@ async def add_one(txn: Any) -> None:
     txn.put(KEY, b"%d" % (int(await txn.get(KEY, b"0")) + 1))
 
 
-async def rate(db: Any, call: Callable[[], Awaitable[object]], tasks: int, seconds: float) -> float:
-    """Return the calls per second of this many tasks. Fail unless the counter has counted each call once."""
+async def rate(
+    db: Any, call: Callable[[], Awaitable[object]], tasks: int, seconds: float, *, counts: bool = True
+) -> float:
+    """Return the calls per second of this many tasks. If the call `counts`, fail unless it has done so exactly."""
 
     async def work() -> int:
         calls = 0
@@ -40,19 +43,21 @@ async def rate(db: Any, call: Callable[[], Awaitable[object]], tasks: int, secon
     began = time.perf_counter()
     calls = sum(await asyncio.gather(*(work() for _ in range(tasks))))
     took_s = time.perf_counter() - began
-    if (counted := int(await db.get(KEY))) != calls:
+    if counts and (counted := int(await db.get(KEY))) != calls:
         raise SystemExit(f"the counter is {counted} after {calls} calls")
     return calls / took_s
 
 
 async def print_rates(address: str, rounds: int, seconds: float) -> None:
-    print("| tasks | `run` per second | `increment` per second | ratio |\n|--:|--:|--:|--:|")
+    print("| tasks | `run` per second | `increment` per second | ratio | `put` per second |\n|--:|--:|--:|--:|--:|")
     async with nokv.connect_async(address, timeout_s=30) as db:
         ways = (lambda: db.run(add_one), lambda: db.increment(KEY))
+        put = partial(db.put, KEY, b"1")
         for tasks in TASKS:
             found = [[await rate(db, way, tasks, seconds) for way in ways] for _ in range(rounds)]
+            puts = statistics.median([await rate(db, put, tasks, seconds, counts=False) for _ in range(rounds)])
             separate, combined = map(statistics.median, zip(*found, strict=True))
-            print(f"| {tasks} | {separate:,.0f} | {combined:,.0f} | {combined / separate:.1f} |")
+            print(f"| {tasks} | {separate:,.0f} | {combined:,.0f} | {combined / separate:.1f} | {puts:,.0f} |")
 
 
 def main() -> None:

@@ -9,31 +9,46 @@ import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 
 from nokv.errors import UsageError
 
-__all__ = ["Addition", "addition", "converted", "python_scalar", "whole_number"]
+__all__ = ["Addition", "CounterFormat", "addition", "converted", "from_decimal", "python_scalar", "whole_number"]
 
 DECIMAL_BYTES = b"+-.0123456789eE"
+
+
+class CounterFormat(Enum):
+    """The encodings of counters that the stores of a cluster know."""
+
+    DECIMAL = "decimal text, as a handle without a codec stores it"
+    INT64 = "the eight bytes of `typed(value=int)`"
 
 
 class Addition:
     """The argument `by` of an increment, with the encoding of the counter. A typed view passes one to its handle."""
 
-    def __init__(self, by: Any, decode: Callable[[bytes, bytes], Any], encode: Callable[[Any], bytes]) -> None:
-        """`decode` takes the key and its stored value."""
-        self._by, self._decode, self._encode = python_scalar(by), decode, encode
-        if not _is_number(self._by):
+    def __init__(
+        self,
+        by: Any,
+        decode: Callable[[bytes, bytes], Any],
+        encode: Callable[[Any], bytes],
+        format: CounterFormat | None = None,
+    ) -> None:
+        """`decode` takes the key and its stored value. `format` names the encoding, unless only they know it."""
+        self.by, self._decode, self._encode = python_scalar(by), decode, encode
+        self.format = format
+        if not _is_number(self.by):
             raise UsageError(f"by={by!r:.100} is not a finite number")
 
     def apply(self, key: bytes, stored: bytes | None) -> tuple[bytes, Any]:
         """Return the bytes to store in place of `stored`, and the sum as a later read returns it."""
         number = 0 if stored is None else self._decode(key, stored)
         try:
-            total = number + self._by if _is_number(number) else None
+            total = number + self.by if _is_number(number) else None
         except (TypeError, OverflowError) as error:
-            raise UsageError(f"{self._by!r:.100} cannot be added to {number!r:.100}: {error}") from None
+            raise UsageError(f"{self.by!r:.100} cannot be added to {number!r:.100}: {error}") from None
         if not _is_number(total):
             raise UsageError(f"the key {key[:200]!r} holds {number!r:.100}, so the sum is not a finite number")
         data = self._encode(total)
@@ -42,7 +57,7 @@ class Addition:
 
 def addition(by: Any) -> Addition:
     """Return the addition for the argument `by`. Without a typed view, a counter is decimal text such as b"42"."""
-    return by if isinstance(by, Addition) else Addition(by, _from_decimal, _to_decimal)
+    return by if isinstance(by, Addition) else Addition(by, from_decimal, _to_decimal, CounterFormat.DECIMAL)
 
 
 def _is_number(item: Any) -> bool:
@@ -54,7 +69,7 @@ def _is_number(item: Any) -> bool:
     return isinstance(item, Number) and not isinstance(item, bool | complex) and math.isfinite(item)  # type: ignore[arg-type]
 
 
-def _from_decimal(key: bytes, data: bytes) -> int | float:
+def from_decimal(key: bytes, data: bytes) -> int | float:
     """Parse a counter. Raise UsageError, which names `key`, unless it is a decimal number."""
     try:
         # Nothing may be left after deleting the characters of a number.

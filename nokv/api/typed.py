@@ -25,7 +25,7 @@ from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
-from nokv.api.numeric import Addition, converted, whole_number
+from nokv.api.numeric import Addition, CounterFormat, converted, whole_number
 from nokv.api.refusals import Refusals
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import NotFound, UsageError
@@ -107,7 +107,9 @@ class View(Generic[K, V]):
 
     def _addition(self, by: object) -> Addition:
         """Return an increment that reads and writes its counter with the codec of the values."""
-        return Addition(by, self._codec.value_at, lambda total: as_bytes(self._codec.value_bytes(total), "value"))
+        codec, (_, kind) = self._codec, self._kinds
+        known = CounterFormat.INT64 if kind is int else None
+        return Addition(by, codec.value_at, lambda total: as_bytes(codec.value_bytes(total), "value"), known)
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise SchemaMismatch if the codec does not accept it."""

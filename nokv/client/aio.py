@@ -33,7 +33,7 @@ from nokv.api.arguments import (
     scan_range,
 )
 from nokv.api.derived import MISSING
-from nokv.api.numeric import addition
+from nokv.api.numeric import Addition, addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
 from nokv.api.units import seconds
@@ -336,7 +336,7 @@ class AsyncWrites(AsyncReads):
         """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry. A client commits its
-        concurrent increments of one key together, and `timeout_s` bounds each request, as in `run`."""
+        concurrent increments of one key together, usually in one request. `timeout_s` bounds each request."""
         key = as_bytes(key)
         added = addition(by)
         ttl_ms = milliseconds(ttl, ttl_ms)
@@ -345,11 +345,10 @@ class AsyncWrites(AsyncReads):
         if backend.counters is None:
             from nokv.client.counters import Counters
 
-            backend.counters = Counters()
-        # Increments share a transaction only if they have the same key and the same timeout.
+            backend.counters = Counters(partial(_add, backend))
         return await backend.counters.increment(
-            (space.wrap(key), backend.deadlines.timeout(timeout_s)),
-            lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
+            (space, key, added, ttl_ms),
+            backend.deadlines.timeout(timeout_s),
             lambda function: self._run(function, ATTEMPTS_MAX, timeout_s, isolation=None),
         )
 
@@ -627,3 +626,12 @@ def arguments_of(client: AsyncClient) -> tuple[str, dict[str, Any]]:
         "read": "follower" if client.reads_from_follower else "leader",
         "versions": "unique" if backend.unique_versions else "counted",
     }
+
+
+async def _add(
+    backend: Backend, key: bytes, additions: list[Addition], ttl_ms: int | None, timeout_s: float
+) -> bytes | None:
+    deadline = backend.deadlines.deadline(timeout_s)
+    if backend.unfixed:
+        await fix_read_points(backend)
+    return await backend.add(key, additions, ttl_ms, deadline)

@@ -28,12 +28,24 @@ from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:
     from nokv._ext.base.scopes import Scope
+    from nokv.api.numeric import Addition
     from nokv.client.counters import Counters
     from nokv.client.routing.pacing import Pacing
     from nokv.cluster.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
-__all__ = ["RUN_AGAIN", "Backend", "Claim", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old"]
+__all__ = [
+    "RUN_AGAIN",
+    "Backend",
+    "Claim",
+    "Commit",
+    "LastingPairs",
+    "Pair",
+    "Scan",
+    "conflict_on",
+    "is_too_old",
+    "too_old",
+]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 """The hint of a Conflict."""
@@ -53,6 +65,12 @@ class Scan(NamedTuple):
     limit: int | None = None
     values: bool = True
     follower: bool = False
+    notes_expiry: bool = False
+    """If True, a page is a `LastingPairs` if the server has said that none of its values expires."""
+
+
+class LastingPairs(list[Pair]):
+    """A page in which no value has a time to live."""
 
 
 class Commit(NamedTuple):
@@ -134,7 +152,7 @@ class Backend(ABC):
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.counters: Counters | None = None
-        """The increments that wait for a transaction. The first increment creates this object."""
+        """The increments that wait for a commit. The first increment creates this object."""
         self.unique_versions = True
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
         self._successors: list[Backend] = []  # see `successor`; a list, so that threads can add one without a lock
@@ -303,6 +321,13 @@ class Backend(ABC):
         self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
     ) -> int:
         """Write a key if it has the expected version, and return its new version."""
+
+    async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
+        """Let the server make these additions to a counter atomically. `ttl_ms` applies only to a new one.
+
+        Return its former value, which is empty if it is new. Return None, and write nothing, if the server cannot add.
+        """
+        return None
 
     @abstractmethod
     async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:

@@ -53,6 +53,8 @@ from nokv.rpc.tls import Tls, load_tls
 
 if TYPE_CHECKING:
     from nokv._ext.base.scopes import Scope
+    from nokv.api.numeric import Addition
+    from nokv.client.txn.adding import Adder
     from nokv.client.txn.claims import ClusterClaim
     from nokv.client.txn.commit import Committer
     from nokv.client.txn.listings import ChangeLister
@@ -116,6 +118,7 @@ class ClusterBackend(Backend):
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
         self._long_scans_to_skip = 0  # counts down from LONG_SCANS; see `scan_newest`
+        self._adder: Adder | None = None
         self._lister: ChangeLister | None = None
         self._steps: list[Steps] = []  # empty until the first use of `steps`
         self._new_committer: Callable[[Commit, RangeLocks | None], Committer] | None = None
@@ -300,6 +303,13 @@ class ClusterBackend(Backend):
             self.sender, self.oracle, self.steps, key, value, expected, ttl_ms, deadline, unique=self.unique_versions
         )
 
+    async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
+        if self._adder is None:
+            from nokv.client.txn.adding import Adder
+
+            self._adder = Adder(self.sender, self.oracle, self.steps)
+        return await self._adder.add(key, additions, ttl_ms, deadline)
+
     async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Use one plain write if a single region has all keys, and otherwise a transaction."""
         check_sizes(pairs)
@@ -426,7 +436,7 @@ class ClusterBackend(Backend):
         return None if values is ALONE else values
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
-        low, high, reverse, limit, _, follower = scan
+        low, high, reverse, limit, _, follower, _ = scan
         # 1. Give up unless one answer of one region is likely to be the whole result. A forward scan with a small limit
         # may try a range that goes beyond its region, because it usually reaches its limit before the border.
         has_small_limit = limit is not None and limit <= TOGETHER_KEYS_MAX

@@ -1,92 +1,125 @@
-"""Combines the concurrent increments of one key into one transaction. It belongs to one event loop.
+"""Combines the concurrent increments of one key into one commit. It belongs to one event loop.
 
-A key takes one commit at a time, so separate transactions would wait for each other or conflict. Instead, the
-increments that arrive while one transaction is under way form the next one. Each caller gets the sum that it would have
-got in the order of arrival.
+A key takes one commit at a time, so separate commits would wait for each other or conflict. Instead, the increments
+that arrive while one commit is under way form the next one. Each caller gets the sum that it would have got in the
+order of arrival.
+
+A store of a cluster adds decimal numbers and 64-bit integers itself, in one request. Counters of any other codec, and
+those of etcd and TiKV, need a transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
+from nokv.api.numeric import Addition
+from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Corruption, NoKVError, UsageError
 
-__all__ = ["Counters"]
+__all__ = ["Counters", "Increment"]
 
-Addition = Callable[[Any], Awaitable[Any]]
-"""Takes a transaction, and does its work there."""
+CALLS_MAX = 1024
+"""Maximum number of increments in one commit. A store accepts no more."""
+
+_Add = Callable[[bytes, list[Addition], int | None, float], Awaitable[bytes | None]]
+"""Like `Backend.add`, with a timeout in the place of the deadline."""
+_Run = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
+"""Calls a function with a transaction and commits it, and repeats that after a conflict."""
 
 
-class _Call(NamedTuple):
-    addition: Addition
-    result: asyncio.Future[Any]
+_Counter = tuple[bytes, float]
+"""A raw key and a timeout. Only the increments that agree in both share a commit."""
+
+
+Increment = tuple[Keyspace, bytes, Addition, int | None]
+"""The arguments of one call: the family, the key, what to add, and the ttl of a new counter in milliseconds."""
+_Call = tuple[Increment, asyncio.Future[Any]]
 
 
 class Counters:
-    """The increments of one client that wait for a transaction."""
+    """The increments of one client that wait for a commit."""
 
-    def __init__(self) -> None:
-        self._waiting: dict[Hashable, list[_Call]] = {}  # has an entry while a task serves that counter
+    def __init__(self, add: _Add) -> None:
+        self._add = add
+        self._waiting: dict[_Counter, list[_Call]] = {}  # has an entry while a task serves that counter
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def increment(self, counter: Hashable, addition: Addition, run: Callable[[Addition], Awaitable[Any]]) -> Any:
-        """Return the result of `addition` after its commit. `run` commits an addition, and repeats it after a conflict.
+    async def increment(self, increment: Increment, timeout_s: float, run: _Run) -> Any:
+        """Return the sum after its commit.
 
-        A call that is cancelled before its transaction has begun has no effect. A later one may have.
-
-        `counter` identifies the increments that may share a transaction.
+        A call that is cancelled before its commit has begun has no effect. A later one may have.
         """
-        call = _Call(addition, asyncio.get_running_loop().create_future())
-        if counter not in self._waiting:
-            self._waiting[counter] = []
+        space, key, _, _ = increment
+        counter = space.wrap(key), timeout_s
+        result = asyncio.get_running_loop().create_future()
+        call = increment, result
+        if counter in self._waiting:
+            self._waiting[counter].append(call)
+        else:
+            self._waiting[counter] = [call]  # An eager task looks for it at once.
             task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        self._waiting[counter].append(call)
-        return await call.result
+        return await result
 
-    async def _serve(self, counter: Hashable, run: Callable[[Addition], Awaitable[Any]]) -> None:
-        """Commit the waiting increments of one counter, a transaction at a time, until none is left."""
+    async def _serve(self, counter: _Counter, run: _Run) -> None:
+        """Commit the waiting increments of one counter, a commit at a time, until none is left."""
         calls: list[_Call] = []
         try:
             # A call whose future is done already has been cancelled by its caller.
-            while calls := [call for call in self._waiting[counter] if not call.result.done()]:
-                self._waiting[counter] = []
-                for call, outcome in zip(calls, await _outcomes(calls, run), strict=True):
-                    if call.result.done():
+            while waiting := [(increment, result) for increment, result in self._waiting[counter] if not result.done()]:
+                calls, self._waiting[counter] = waiting[:CALLS_MAX], waiting[CALLS_MAX:]
+                outcomes = await self._outcomes(counter, [increment for increment, _ in calls], run)
+                for (_, result), outcome in zip(calls, outcomes, strict=True):
+                    if result.done():
                         continue
                     if isinstance(outcome, Exception):
-                        call.result.set_exception(outcome)
+                        result.set_exception(outcome)
                     else:
-                        call.result.set_result(outcome)
-                await asyncio.sleep(0)  # The callers that have just been woken may join the next transaction.
+                        result.set_result(outcome)
+                await asyncio.sleep(0)  # The callers that have just been woken may join the next commit.
         finally:
-            for call in (*calls, *self._waiting.pop(counter)):  # These are unanswered only at a shutdown.
-                call.result.cancel()
+            for _, result in (*calls, *self._waiting.pop(counter)):  # These are unanswered only at a shutdown.
+                result.cancel()
 
-
-async def _outcomes(calls: list[_Call], run: Callable[[Addition], Awaitable[Any]]) -> list[Any]:
-    """Commit the calls together, and return the result or the error of each."""
-
-    async def together(txn: Any) -> list[Any]:
-        outcomes = []
-        for call in calls:
-            try:
-                outcomes.append(await call.addition(txn))
-            except Exception as error:
-                # An error such as a conflict or a timeout concerns the whole transaction.
-                if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):
-                    raise
-                outcomes.append(error)  # Its number or its codec is at fault, which does not concern the others.
+    async def _outcomes(self, counter: _Counter, increments: list[Increment], run: _Run) -> list[Any]:
+        """Commit the increments together, and return the result or the error of each."""
+        try:
+            outcomes = await self._add_in_store(counter, increments)
+            if outcomes is None:
+                outcomes = list(await run(partial(_add_in_transaction, increments)))
+        except NoKVError as error:
+            return [copy(error) for _ in increments]  # Each caller adds its own traceback.
+        except Exception as error:  # The callers must not wait forever.
+            return [error] * len(increments)
         return outcomes
 
-    try:
-        outcomes: list[Any] = await run(together)
-    except NoKVError as error:
-        return [copy(error) for _ in calls]  # Each caller adds its own traceback.
-    except Exception as error:  # The callers must not wait forever.
-        return [error] * len(calls)
+    async def _add_in_store(self, counter: _Counter, increments: list[Increment]) -> list[Any] | None:
+        """Return each sum, or None if the store has written nothing because it cannot make these additions."""
+        raw, timeout_s = counter
+        _, _, _, ttl_ms = increments[0]  # Only the first one can create the counter.
+        stored = await self._add(raw, [addition for _, _, addition, _ in increments], ttl_ms, timeout_s)
+        if stored is None:
+            return None
+        sums = []
+        for _, key, addition, _ in increments:
+            stored, total = addition.apply(key, stored or None)
+            sums.append(total)
+        return sums
+
+
+async def _add_in_transaction(increments: list[Increment], txn: Any) -> list[Any]:
+    outcomes = []
+    for space, key, addition, ttl_ms in increments:
+        try:
+            outcomes.append(await txn.increment(key, addition, ttl_ms=ttl_ms, family=space))
+        except Exception as error:
+            # An error such as a conflict or a timeout concerns the whole transaction.
+            if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):
+                raise
+            outcomes.append(error)  # Its number or its codec is at fault, which does not concern the others.
     return outcomes

@@ -19,6 +19,7 @@ LAZY_MODULES = (
     "encodings.idna",
     "nokv.api.async_typed",
     "nokv.client.counters",
+    "nokv.client.txn.adding",
     "nokv.client.txn.commit",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",

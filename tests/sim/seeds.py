@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from tests.sim.backup import BACKUP_MUTANTS, BackupSim
+from tests.sim.cluster.commits import COMMITS_MUTANTS, CommitsSim
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, LastCopySim
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
@@ -87,6 +88,11 @@ def _run_ledger(seed: int, mutant: str) -> ClusterReport:
         return LedgerSim(seed).run()
 
 
+def _run_commits(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, COMMITS_MUTANTS):
+        return CommitsSim(seed).run()
+
+
 def _run_percolator(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, PERCOLATOR_MUTANTS):
         return PercolatorSim(seed).run()
@@ -138,6 +144,7 @@ SYSTEMS = {
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
+    "commits": System(_run_commits, tuple(COMMITS_MUTANTS), draws_knobs=False),
     "percolator": System(_run_percolator, tuple(PERCOLATOR_MUTANTS)),
     "progress": System(_run_progress, tuple(PROGRESS_MUTANTS), draws_knobs=False),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),

@@ -623,8 +623,12 @@ class Committer:
     def _ttl_ms(self) -> int:
         """Return the ttl for the transaction's locks, which counts from start_ts."""
         age_s = self._sender.deadlines.now() - self._commit.began_s
+        return int(age_s * 1000) + self._silence_ms()
+
+    def _silence_ms(self) -> int:
+        """Return the time for which the transaction's client may be silent from now on."""
         slow_ms = min(int(SLOW_FACTOR * self._slowest_s * 1000), SLOW_TTL_MS_MAX) if self._is_large else 0
-        return int(age_s * 1000) + max(TTL_MS, slow_ms)
+        return max(TTL_MS, slow_ms)
 
     def _note_time_since(self, due_s: float) -> None:
         """Note how long a step has taken since it was due. The next heartbeat may take as long, or longer."""
@@ -649,7 +653,7 @@ class Committer:
             await asyncio.sleep(due_s - clock())
             self._note_time_since(due_s)  # The program may have blocked the event loop.
             sent_s = clock()
-            deadline = sent_s + ttl_s
+            deadline = sent_s + self._silence_ms() / 1000
             with contextlib.suppress(NoKVError):  # If a reader rolls the transaction back, the commit reports that.
                 await self._sender.at(self._primary, extend, deadline)
             self._note_time_since(due_s)

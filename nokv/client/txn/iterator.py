@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any, Self
 
 from nokv.api.arguments import as_bytes
-from nokv.api.types import Buffer, Range, Row, Timeout
-from nokv.client.backend import Backend, Pair, Scan
+from nokv.api.types import Buffer, Range, Timeout
+from nokv.client.backend import Backend, LastingPairs, Pair, Scan
 from nokv.client.keyspaces import Family, raw_range, resolve
-from nokv.client.txn.pages import REQUEST_ROWS_MAX
+from nokv.client.txn.pages import REQUEST_ROWS_MAX, unwrapped
 from nokv.client.txn.readpoint import ReadPoint
+from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Closed, UsageError
 
 __all__ = ["AsyncClusterIterator"]
@@ -23,7 +24,12 @@ GROWTH = 4
 class AsyncClusterIterator:
     """A cursor that can seek and move in both directions. Each move returns True if it has found an entry.
 
-    It reads ahead in the direction of the last move. `owner` is the snapshot that it ends with, if any."""
+    It reads ahead in the direction of the last move. `owner` is the snapshot that it ends with, if any.
+
+    Expiry times need a request of their own. `expires_at_ms` cannot wait for it, so they are fetched with each page
+    that may have some. A blocking iterator can wait, and fetches them only if the program asks."""
+
+    reads_expiries_ahead = True
 
     def __init__(
         self, backend: Backend, point: ReadPoint, family: Family, keys: Range, timeout_s: Timeout, owner: Any
@@ -34,7 +40,8 @@ class AsyncClusterIterator:
         self._keys = keys
         self._timeout_s = timeout_s
         self._owner = owner
-        self._rows: list[Row] = []  # the last page, in the order in which it was read
+        self._rows: list[Pair] = []  # the last page, in the order in which it was read
+        self._expiries: dict[bytes, int] | None = None  # those of the page, or None until they are fetched
         self._position = 0
         self._reverse = False
         self._page_rows = FIRST_ROWS
@@ -90,31 +97,55 @@ class AsyncClusterIterator:
         bounds = raw_range(space, (max(first, own_first), min(ends, default=None)))
         grows = continues and reverse == self._reverse
         page_rows = min(GROWTH * self._page_rows, REQUEST_ROWS_MAX) if grows else FIRST_ROWS
-        rows: list[Row] = []
+        page: list[Pair] = []
         if bounds is not None:
-            async for page in backend.pages(Scan(*bounds, reverse=reverse, limit=page_rows), hold, self._timeout_s):
+            scan = Scan(*bounds, reverse=reverse, limit=page_rows, notes_expiry=True)
+            async for page in backend.pages(scan, hold, self._timeout_s):
                 if page:
-                    low, high = sorted(key for key, _ in (page[0], page[-1]))
-                    deadline = backend.deadlines.deadline(self._timeout_s)  # Many empty pages may have come first.
-                    expiries = await backend.expiries(low, high + b"\0", hold, deadline)
-                    rows = [(space.unwrap(key), value, expiries.get(key)) for key, value in page]
                     break
-        behind = [self._current()] if rows and continues else []  # for a move back
-        self._rows = behind + rows
+        behind = [self._current()] if page and continues else []  # for a move back
+        rows = behind + list(unwrapped(space, page))
+
+        # The expiry times are known if the store has said that the page has none, and the entry behind has none either.
+        expiries: dict[bytes, int] | None = None
+        is_behind_lasting = not behind or (self._expiries is not None and self.key not in self._expiries)
+        if not page or (isinstance(page, LastingPairs) and is_behind_lasting):
+            expiries = {}
+        elif self.reads_expiries_ahead:
+            expiries = await self._expiries_of(rows)
+        self._rows, self._expiries = rows, expiries
         self._position = len(behind)
         self._reverse = reverse
         self._page_rows = page_rows
         return bool(rows)
 
+    @property
+    def lacks_expiries(self) -> bool:
+        """True if `load_expiries` must be awaited before `expires_at_ms` is read."""
+        return self.valid and self._expiries is None
+
+    async def load_expiries(self) -> None:
+        """Fetch the expiry times of the current page."""
+        self._expiries = await self._expiries_of(self._rows)
+
+    async def _expiries_of(self, rows: list[Pair]) -> dict[bytes, int]:
+        backend, space = self._backend, self._family
+        assert isinstance(space, Keyspace)  # `_fill` has looked it up
+        hold = await self._check().hold()
+        low, high = sorted(space.wrap(key) for key, _ in (rows[0], rows[-1]))
+        found = await backend.expiries(low, high + b"\0", hold, backend.deadlines.deadline(self._timeout_s))
+        return {key: found[raw] for key, _ in rows if (raw := space.wrap(key)) in found} if found else {}
+
     def _check(self) -> ReadPoint:
-        self._backend.deadlines.check_open()
+        if self._backend.deadlines.closed:
+            self._backend.deadlines.check_open()
         if self._point is None:
             raise Closed("the iterator is closed")
         if self._owner is not None and self._owner.closed:
             raise Closed("the iterator's snapshot is closed")
         return self._point
 
-    def _current(self) -> Row:
+    def _current(self) -> Pair:
         rows = self._rows  # before the check, because another thread may close the iterator
         self._check()
         if not rows:
@@ -129,24 +160,24 @@ class AsyncClusterIterator:
 
     @property
     def key(self) -> bytes:
-        key, _, _ = self._current()
+        key, _ = self._current()
         return key
 
     @property
     def value(self) -> bytes:
-        _, value, _ = self._current()
+        _, value = self._current()
         return value
 
     @property
     def item(self) -> Pair:
-        key, value, _ = self._current()
-        return key, value
+        return self._current()
 
     @property
     def expires_at_ms(self) -> int | None:
         """The Unix time in milliseconds at which this entry expires, or None."""
-        _, _, expires_at_ms = self._current()
-        return expires_at_ms
+        key, _ = self._current()
+        assert self._expiries is not None
+        return self._expiries.get(key)
 
     @property
     def closed(self) -> bool:

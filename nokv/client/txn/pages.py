@@ -26,7 +26,7 @@ from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import FixedRead, ReadPoint
 from nokv.cluster.keyspace import RESERVED, Keyspace
 
-__all__ = ["PAUSE", "REQUEST_ROWS_MAX", "Pages", "Query", "Sizing", "sizing_for"]
+__all__ = ["PAUSE", "REQUEST_ROWS_MAX", "Pages", "Query", "Sizing", "sizing_for", "unwrapped"]
 
 PAUSE: Any = object()
 """In the place of a stored pair: the reader must fetch the next page from the cluster before it continues."""
@@ -54,6 +54,17 @@ class Sizing(Enum):
 def sizing_for(limit: int | None) -> Sizing | int:
     """Return the sizing of a scan from which the program takes at most `limit` rows."""
     return Sizing.LEARNT if limit is None or limit > REQUEST_ROWS_MAX else limit
+
+
+def unwrapped(space: Keyspace, pairs: list[Pair]) -> Iterable[Pair]:
+    """Return a page with the program's keys. In the plain family, keys below RESERVED are stored unchanged."""
+    if not pairs:
+        return pairs
+    first_key, _ = pairs[0]
+    last_key, _ = pairs[-1]
+    if space.id or max(first_key, last_key) >= RESERVED:
+        return ((space.unwrap(key), value) for key, value in pairs)
+    return pairs
 
 
 @dataclass(slots=True)
@@ -96,17 +107,8 @@ class _Page:
     """True if the range has no further pairs, as opposed to the scan's limit being reached."""
 
     def unwrapped(self) -> Iterable[Pair]:
-        """Return the pairs with the program's keys. In the plain family, keys below RESERVED are stored unchanged."""
-        pairs, space = self.pairs, self.space
-        if self.record is not None:
-            return self._recorded(self.record)
-        if not pairs:
-            return pairs
-        first_key, _ = pairs[0]
-        last_key, _ = pairs[-1]
-        if space.id or max(first_key, last_key) >= RESERVED:
-            return ((space.unwrap(key), value) for key, value in pairs)
-        return pairs
+        """Return the pairs with the program's keys, and record them as they are consumed."""
+        return unwrapped(self.space, self.pairs) if self.record is None else self._recorded(self.record)
 
     def _recorded(self, record: RangeRead) -> Iterator[Pair]:
         for key, value in self.pairs:

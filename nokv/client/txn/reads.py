@@ -16,13 +16,14 @@ from typing import NamedTuple
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_scan
 from nokv.api.types import Timeout
-from nokv.client.backend import Pair, Scan
+from nokv.client.backend import LastingPairs, Pair, Scan
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Overtaking, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import Oracle
 from nokv.cluster.keyspace import AREA_END, AREA_START, in_area
+from nokv.cluster.timestamps import NONE_EXPIRES
 from nokv.errors import AmbiguousTimestamp, Corruption
 
 __all__ = ["Reader", "Tail", "scan_flags"]
@@ -196,7 +197,7 @@ class Reader:
 
     async def _scan_page(self, scan: Scan, read_ts: int, deadline: float) -> _Page:
         """Read one page from one region."""
-        low, high, reverse, left, values, follower = scan
+        low, high, reverse, left, values, follower, notes_expiry = scan
         limit = min(left or 0, sys.maxsize)
 
         async def read(route: Route) -> tuple[list[Pair], bytes | None, Route]:
@@ -208,7 +209,7 @@ class Reader:
             last = min(high, region.end_key) if high and region.end_key else high or region.end_key
             commands = pack_scan(first, last, limit, reverse=reverse, keys_only=not values, families=in_area(low))
             replica = self._sender.followers.choose(route, read_ts) if follower else None
-            _, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
+            reply, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
 
             # The result is either the key at which the store has stopped without a pair, or (pairs, more follow).
@@ -220,6 +221,8 @@ class Reader:
             pairs, more = result
             if more and not pairs:
                 raise Corruption("a scan stopped early without a pair")
+            if notes_expiry and reply.commit_ts == NONE_EXPIRES:
+                pairs = LastingPairs(pairs)
             if not more:
                 return pairs, None, route
             last_key, _ = pairs[-1]

@@ -23,6 +23,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts, pack_step
 from nokv.client.arguments import is_small
 from nokv.client.backend import Commit, conflict_on
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt, unanswered
 from nokv.client.routing.batches import Batcher
 from nokv.client.routing.routes import Route
@@ -31,6 +32,7 @@ from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.waves import STEP_KEYS_MAX
 from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.cluster.mvcc.requests import (
+    Add,
     CheckKeys,
     CheckStatus,
     CommitLocks,
@@ -214,6 +216,18 @@ class Steps:
                 return answer
         key, _ = step.mutations[0]
         return await self.one(key, step, deadline)
+
+    async def until_answered(self, step: Step, hold: Hold, deadline: float, doubt: Doubt) -> Answer:
+        """Like `send`, for a step that commits by itself. While `hold` is kept, the store recognises a repetition."""
+        if parts := self.divide(step.mutations):
+            cached_route, _ = parts[0]
+            if answer := await self.once(cached_route, step, deadline, doubt):
+                return answer
+        await self._sender.deadlines.on_loop()
+        self._oracle.keep(hold)
+        return await self._sender.at(
+            step.first_key(b""), lambda route: self.ask(route, step, deadline, doubt), deadline
+        )
 
     async def everywhere(
         self, keys: Sequence[bytes], step_for: Callable[[list[Mutation]], Step], deadline: float
@@ -405,7 +419,7 @@ def _decoded(step: Step, packed: bytes) -> Answer:
         answer = decode_answer(packed)
     except UsageError as error:
         raise Corruption(f"a store's answer is malformed: {error}") from error
-    if answer.outcome is Outcome.CONFLICT and not isinstance(step, PutIfVersion):
+    if answer.outcome is Outcome.CONFLICT and not isinstance(step, (PutIfVersion, Add)):
         raise conflict_on(answer.key, "{} was written since this transaction began")
     return answer
 

@@ -48,6 +48,7 @@ from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, selected
+from nokv.client.txn.waves import WAVE_KEYS_MAX
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
@@ -560,6 +561,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
                     raise
+                if len(commit.writes) > WAVE_KEYS_MAX and not is_waiting and restarts <= RESTARTS_MAX:
+                    deadline = self._deadline()  # Its waves have each had the whole timeout.
                 backoff = backoff or backend.deadlines.backoff()
                 await backend.deadlines.pause(backoff, deadline, error)
             commit = await self._begun_now(commit, deadline)

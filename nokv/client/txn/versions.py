@@ -157,7 +157,7 @@ async def write_expecting(
             expiries=expiries,
         )
         try:
-            answer = await _attempt(sender, oracle, steps, step, hold, deadline)
+            answer = await _attempt(steps, step, hold, deadline)
         finally:
             hold.released = True
 
@@ -179,23 +179,11 @@ def _version(number: int, token: int, *, unique: bool) -> int:
     return token if unique else Version(number, token)
 
 
-async def _attempt(
-    sender: Sender, oracle: Oracle, steps: Steps, step: PutIfVersion, hold: Hold, deadline: float
-) -> Answer:
+async def _attempt(steps: Steps, step: PutIfVersion, hold: Hold, deadline: float) -> Answer:
     """Send the step until it is answered. Raise Indeterminate if its outcome cannot be learnt."""
     ((key, value),) = step.mutations
     with Doubt() as doubt:
-        # A small write with a cached route gets one attempt in a request that it shares with other calls.
-        answer = None
-        if parts := steps.divide(step.mutations):
-            cached_route, _positions = parts[0]
-            answer = await steps.once(cached_route, step, deadline, doubt)
-
-        # Otherwise, or if that has brought no answer, look the route up and retry until the deadline.
-        if answer is None:
-            await sender.deadlines.on_loop()
-            oracle.keep(hold)
-            answer = await sender.at(key, lambda route: steps.ask(route, step, deadline, doubt), deadline)
+        answer = await steps.until_answered(step, hold, deadline, doubt)
 
         # An unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
         # The rollback prevents that, or reveals that the attempt has already been committed.

@@ -25,7 +25,7 @@ from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
 from nokv._ext.cluster.steps import GroupRun
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_answer, pack_step, unpack_answer, unpack_step
 from nokv._ext.db.db import Core
-from nokv.cluster.mvcc import range_steps, steps
+from nokv.cluster.mvcc import addition, range_steps, steps
 from nokv.cluster.mvcc.locks import decode_lock
 from nokv.cluster.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader, ReadView
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
@@ -37,6 +37,7 @@ __all__ = [
     "GROUPED_KINDS",
     "LOCKS_AT_ONCE",
     "STEP_RECORDS_BYTES_MAX",
+    "Add",
     "CheckKeys",
     "CheckStatus",
     "CommitAtOnce",
@@ -85,9 +86,17 @@ class StepKind(Enum):
     LOCK_RANGES = 10
     GROUP = 11
     CHECK_KEYS = 12
+    ADD = 13
 
 
-GROUPED_KINDS = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.COMMIT, StepKind.FORGET, StepKind.PUT_IF_VERSION)
+GROUPED_KINDS = (
+    StepKind.COMMIT_AT_ONCE,
+    StepKind.PREWRITE,
+    StepKind.COMMIT,
+    StepKind.FORGET,
+    StepKind.PUT_IF_VERSION,
+    StepKind.ADD,
+)
 """The kinds of step that a `StepGroup` may hold."""
 
 
@@ -260,6 +269,24 @@ class PutIfVersion(Step):
 
 
 @dataclass(slots=True, kw_only=True)
+class Add(Step):
+    """Add numbers to the counter at the only key. Its value in `mutations` lists them in decimal, between spaces."""
+
+    kind = StepKind.ADD
+    is_int64: bool = False
+    """True if the counter has the eight bytes of `typed(value=int)`, instead of decimal text."""
+    value_ttl_ms: int = 0
+    """The time to live of a new counter, or 0."""
+    after_ts: int = 0
+    """A timestamp that the cluster had reached before the first attempt."""
+
+    @property
+    def addends(self) -> list[bytes]:
+        _, listed = self.mutations[0]
+        return (listed or b"").split(b" ", addition.ADDENDS_MAX)
+
+
+@dataclass(slots=True, kw_only=True)
 class LockRanges(Step):
     """Lock ranges in order to delete them. Each mutation is a range, as (low, high). `Resolve` finishes the locks."""
 
@@ -293,7 +320,7 @@ class StepGroup(Step):
         return self.members
 
 
-_DATED = (StepKind.COMMIT_AT_ONCE, StepKind.PUT_IF_VERSION, StepKind.CHECK_KEYS)
+_DATED = (StepKind.COMMIT_AT_ONCE, StepKind.PUT_IF_VERSION, StepKind.CHECK_KEYS, StepKind.ADD)
 _KINDS = {kind.value: kind for kind in StepKind}
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
 _BAD_GROUP = "malformed step: a group is empty, or holds a step that must be sent alone"
@@ -347,6 +374,10 @@ def encode_step(step: Step) -> bytes:
         primary = step.primary
     elif isinstance(step, CheckKeys):
         flag = step.lock_expired
+    elif isinstance(step, Add):
+        flag = step.is_int64
+        ts = step.value_ttl_ms
+        reader_ts = step.after_ts
     elif isinstance(step, StepGroup):
         mutations = [(member.first_key(b""), encode_step(member)) for member in step.members]
     return pack_step(
@@ -403,6 +434,8 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
     if kind is PutIfVersion.kind:
         token = reader_ts if flag else None
         return PutIfVersion(start_ts, mutations, expected_version=ts, expected_token=token, expiries=expiries)
+    if kind is Add.kind:
+        return Add(start_ts, mutations, is_int64=flag, value_ttl_ms=ts, after_ts=reader_ts)
     if kind is RollBack.kind:
         return RollBack(start_ts, mutations)
     if kind is Resolve.kind:
@@ -432,6 +465,11 @@ def check_step(step: Step) -> int:
             newest_ts = max(newest_ts, part.commit_ts)
         elif isinstance(part, CheckStatus):
             newest_ts = max(newest_ts, part.now_ts, part.reader_ts)
+        elif isinstance(part, Add):
+            newest_ts = max(newest_ts, part.after_ts)
+            addends = part.addends if count == 1 else []
+            if not 0 < len(addends) <= addition.ADDENDS_MAX or max(map(len, addends)) > addition.NUMBER_BYTES_MAX:
+                raise UsageError("malformed step: an addition has one key, and a limited number of short addends")
         elif isinstance(part, PutIfVersion) and (count != 1 or part.expected_version >= TIMESTAMP_LIMIT):
             raise UsageError("malformed step: a write that expects a version has one key and a version below 2**63")
         if isinstance(part, (Prewrite, LockRanges)):
@@ -512,7 +550,7 @@ def carry_out(
     # The functions in steps.py know only single keys, so dropped families and range locks are handled here.
     if isinstance(view, RegionView):
         view = view.for_transaction(start_ts)
-        if isinstance(step, (WriteStep, PutIfVersion, LockRanges)):
+        if isinstance(step, (WriteStep, PutIfVersion, LockRanges, Add)):
             view.ranges.check_not_dropped((key for key, _ in step.mutations), TS_MAX)
         elif isinstance(step, Resolve):
             range_steps.resolve_ranges(view, records, start_ts=start_ts, commit_ts=step.commit_ts)
@@ -541,6 +579,21 @@ def carry_out(
         case PutIfVersion():
             commit_ts = max(next_ts, start_ts + 1)
             return _put_if_version(step, view, records, commit_ts, collected_ts, counts)
+        case Add():
+            return addition.add(
+                view,
+                records,
+                step.first_key(b""),
+                step.addends,
+                is_int64=step.is_int64,
+                ttl_ms=step.value_ttl_ms,
+                now_ms=now_ms,
+                start_ts=start_ts,
+                after_ts=step.after_ts,
+                commit_ts=max(next_ts, start_ts + 1, step.after_ts + 1),
+                collected_ts=collected_ts,
+                counts=counts,
+            )
         case Prewrite():
             answer = steps.prewrite(
                 view,
@@ -682,4 +735,4 @@ def _put_if_version(
 
 def only_finishes(step: Step) -> bool:
     """Return True if the step brings no new write. Delaying it would keep locks in the way of other requests."""
-    return not any(isinstance(part, (WriteStep, PutIfVersion, LockRanges)) for part in step.parts)
+    return not any(isinstance(part, (WriteStep, PutIfVersion, LockRanges, Add)) for part in step.parts)

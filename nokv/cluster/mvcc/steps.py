@@ -143,6 +143,7 @@ class Answer:
         put_if_version           DONE, COMMITTED   the commit_ts                  the key's new version
         put_if_version           CONFLICT          the key's version token        the key's present version
         put_if_version           TOO_EARLY         the other writer's commit_ts
+        addition.add             DONE, COMMITTED   the commit_ts
         heartbeat                DONE              the ttl in milliseconds
         resolve                  DONE, ALIVE       the number of finished locks
         check_status             ALIVE             the earliest commit_ts         1 if a parallel commit has expired
@@ -154,7 +155,7 @@ class Answer:
     ts: int = 0
     key: bytes = b""
     lock: bytes = b""
-    """The lock that is in the way. CHECK_STATUS: the pending outcome of a parallel commit."""
+    """The lock that is in the way. CHECK_STATUS: the pending outcome of a parallel commit. ADD: the former value."""
     version: int = 0
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from nokv._ext.cluster.command import unpack_results
 from nokv._ext.cluster.transaction import is_step, written_keys
-from nokv.cluster.mvcc.requests import PutIfVersion, Step, StepGroup, WriteStep, decode_answer, decode_step
+from nokv.cluster.mvcc.requests import Add, PutIfVersion, Step, StepGroup, WriteStep, decode_answer, decode_step
 from nokv.cluster.mvcc.steps import Outcome
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest, StepRequest
 from nokv.errors import KeyLocked
@@ -133,7 +133,7 @@ class KeySample:
         written: list[bytes] = []
         conflicts: list[bytes] = []
         for part, packed in zip(step.parts, answers, strict=False):
-            if isinstance(part, (WriteStep, PutIfVersion)) and isinstance(packed, bytes):
+            if isinstance(part, (WriteStep, PutIfVersion, Add)) and isinstance(packed, bytes):
                 answer = decode_answer(packed)
                 if answer.outcome is Outcome.DONE:
                     written += [key for key, _ in part.mutations]

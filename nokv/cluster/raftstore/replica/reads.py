@@ -49,7 +49,8 @@ from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.request import ReadCommand, ReadRequest, Replies, WriteRequest, WriteState
 from nokv.cluster.raftstore.runtime import Runtime
-from nokv.cluster.timestamps import physical_ms
+from nokv.cluster.timestamps import NONE_EXPIRES, physical_ms
+from nokv.engine.server_api import may_expire
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -323,6 +324,8 @@ class ReadQueue:
         is the rest of a partial answer, whose timestamp is only the region's time and may be far in the past.
         """
         expires_ms = lifetimes.next_ms
+        if expires_ms == NEVER_MS and not request.all_gets and self._only_lasting_values(request):
+            request.commit_ts = NONE_EXPIRES
         if expires_ms == NEVER_MS or not self._reads_the_present(request) or not self._may_have_expired(expires_ms):
             self._replies.send(request, None, results, request.commit_ts)
         elif request.read_ts and expires_ms <= physical_ms(self._applier.state.max_ts):
@@ -331,6 +334,10 @@ class ReadQueue:
             self._replies.send(request, AmbiguousTimestamp(message))
         else:
             self._doubt(request, expires_ms)
+
+    def _only_lasting_values(self, request: ReadRequest) -> bool:
+        """Return True if the reply to scans that have met no expiring commit may say that no value expires."""
+        return not may_expire(self._applier.db) and not wants_versions(request.reads)  # Promoted values may expire too.
 
     def _reads_the_present(self, request: ReadRequest) -> bool:
         """Return True unless the client has chosen a timestamp. A snapshot may have that of a continuation too."""

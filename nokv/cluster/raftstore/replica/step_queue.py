@@ -28,6 +28,7 @@ from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.cluster.mvcc.requests import (
     LOCKS_AT_ONCE,
     STEP_RECORDS_BYTES_MAX,
+    Add,
     CheckStatus,
     CommitAtOnce,
     LockRanges,
@@ -51,8 +52,8 @@ from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 
 __all__ = ["Decisions", "StepQueue", "Write"]
 
-_COMMITS = (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT, StepKind.PUT_IF_VERSION)
-_NEW_WRITES = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.GROUP)
+_COMMITS = (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT, StepKind.PUT_IF_VERSION, StepKind.ADD)
+_NEW_WRITES = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.GROUP, StepKind.ADD)
 RECORDS_BYTES_MAX = 4 << 20
 """The steps of one flush share an entry up to about this size."""
 ANSWERS_BYTES_MAX = 24 << 20
@@ -479,7 +480,7 @@ def _waits_for_locks(step: Step, records: Records) -> bool:
     if isinstance(step, LockRanges):
         # Without records, it has met the lock of another range. Otherwise it has taken its own, which must be stored.
         return not records
-    return isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
+    return isinstance(step, (PutIfVersion, Add)) or (isinstance(step, WriteStep) and step.waits_for_locks)
 
 
 def _commit_ts(step: Step, answer: Answer) -> int:

@@ -3,6 +3,7 @@
 import pytest
 
 from nokv.cluster.mvcc.requests import (
+    Add,
     CheckKeys,
     CheckStatus,
     CommitAtOnce,
@@ -75,6 +76,10 @@ RELEASED = [
     (
         CheckKeys(7, KEY, lock_expired=True),
         "01040c01070000000000000000000000000000000000000000000000000001020161bf8c25d6",
+    ),
+    (
+        Add(7, [(b"a", b"1 -2.5")], is_int64=True, value_ttl_ms=9, after_ts=5),
+        "01040d010700000000000000090000000000000005000000000000000000010101610631202d322e35f54ab867",
     ),
 ]
 
