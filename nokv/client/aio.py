@@ -33,7 +33,7 @@ from nokv.api.arguments import (
     scan_range,
 )
 from nokv.api.derived import MISSING
-from nokv.api.numeric import Addition, addition
+from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
 from nokv.api.units import seconds
@@ -345,7 +345,9 @@ class AsyncWrites(AsyncReads):
         if backend.counters is None:
             from nokv.client.counters import Counters
 
-            backend.counters = Counters(partial(_add, backend))
+            backend.counters = Counters(backend.add, backend.deadlines, backend.unfixed)
+        if backend.unfixed:
+            await fix_read_points(backend)
         return await backend.counters.increment(
             (space, key, added, ttl_ms),
             backend.deadlines.timeout(timeout_s),
@@ -626,12 +628,3 @@ def arguments_of(client: AsyncClient) -> tuple[str, dict[str, Any]]:
         "read": "follower" if client.reads_from_follower else "leader",
         "versions": "unique" if backend.unique_versions else "counted",
     }
-
-
-async def _add(
-    backend: Backend, key: bytes, additions: list[Addition], ttl_ms: int | None, timeout_s: float
-) -> bytes | None:
-    deadline = backend.deadlines.deadline(timeout_s)
-    if backend.unfixed:
-        await fix_read_points(backend)
-    return await backend.add(key, additions, ttl_ms, deadline)

@@ -140,7 +140,9 @@ class Backend(ABC):
         self.deadlines = deadlines
         self.stats = {"attempts": 0, "retries": 0}
         self.unfixed: dict[Callable[[], Awaitable[None]], None] = {}
-        """For each `ReadPoint` that still waits for its timestamp in the background, the function that awaits it."""
+        """For each `ReadPoint` that still waits for its timestamp in the background, the function that awaits it.
+
+        Every write calls these first. The commit of a cancelled increment is listed too."""
         self.orders_calls = True
         """If False, no write waits for such a `ReadPoint`. A gateway sets this, because its calls are independent."""
         self.on_close: set[Callable[[NoKVError], None]] = set()

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from typing import Any
 
 from nokv.api.numeric import Addition
+from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Corruption, NoKVError, UsageError
 
@@ -24,9 +26,12 @@ __all__ = ["Counters", "Increment"]
 
 CALLS_MAX = 1024
 """Maximum number of increments in one commit. A store accepts no more."""
+CANCELLED_WAIT_S = 0.5
+"""Writes wait this long for the commit of a cancelled increment. By then it has been sent, or its store is failing."""
+_is_serving = ContextVar("is_serving", default=False)
 
 _Add = Callable[[bytes, list[Addition], int | None, float], Awaitable[bytes | None]]
-"""Like `Backend.add`, with a timeout in the place of the deadline."""
+"""`Backend.add`"""
 _Run = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 """Calls a function with a transaction and commits it, and repeats that after a conflict."""
 
@@ -40,18 +45,38 @@ Increment = tuple[Keyspace, bytes, Addition, int | None]
 _Call = tuple[Increment, asyncio.Future[Any]]
 
 
+class _Commit:
+    """A commit that is under way. The writes that follow a cancelled call of it must not overtake it."""
+
+    def __init__(self, calls: list[_Call]) -> None:
+        loop = asyncio.get_running_loop()
+        self.calls = calls
+        self.ended: asyncio.Future[None] = loop.create_future()
+        self._until_s = loop.time() + CANCELLED_WAIT_S
+
+    async def wait(self) -> None:
+        left_s = self._until_s - self.ended.get_loop().time()
+        if left_s > 0 and not _is_serving.get():  # Its own transaction must not wait for it.
+            await asyncio.wait([self.ended], timeout=left_s)
+
+
 class Counters:
     """The increments of one client that wait for a commit."""
 
-    def __init__(self, add: _Add) -> None:
+    def __init__(self, add: _Add, deadlines: Deadlines, unfixed: dict[Callable[[], Awaitable[None]], None]) -> None:
+        """`unfixed` is `Backend.unfixed`, which lists what every write waits for."""
         self._add = add
+        self._deadlines = deadlines
+        self._unfixed = unfixed
+        self._under_way: dict[_Counter, _Commit] = {}
         self._waiting: dict[_Counter, list[_Call]] = {}  # has an entry while a task serves that counter
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def increment(self, increment: Increment, timeout_s: float, run: _Run) -> Any:
         """Return the sum after its commit.
 
-        A call that is cancelled before its commit has begun has no effect. A later one may have.
+        A call that is cancelled before its commit has begun has no effect. A later one may have, but before
+        the client's next writes.
         """
         space, key, _, _ = increment
         counter = space.wrap(key), timeout_s
@@ -64,16 +89,29 @@ class Counters:
             task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        return await result
+        try:
+            return await result
+        except asyncio.CancelledError:
+            commit = self._under_way.get(counter)
+            if commit is not None and any(other is result for _, other in commit.calls):
+                self._unfixed[commit.wait] = None
+            raise
 
     async def _serve(self, counter: _Counter, run: _Run) -> None:
         """Commit the waiting increments of one counter, a commit at a time, until none is left."""
         calls: list[_Call] = []
+        _is_serving.set(True)
         try:
             # A call whose future is done already has been cancelled by its caller.
             while waiting := [(increment, result) for increment, result in self._waiting[counter] if not result.done()]:
                 calls, self._waiting[counter] = waiting[:CALLS_MAX], waiting[CALLS_MAX:]
-                outcomes = await self._outcomes(counter, [increment for increment, _ in calls], run)
+                commit = self._under_way[counter] = _Commit(calls)
+                try:
+                    outcomes = await self._outcomes(counter, [increment for increment, _ in calls], run)
+                finally:
+                    del self._under_way[counter]
+                    self._unfixed.pop(commit.wait, None)
+                    commit.ended.set_result(None)
                 for (_, result), outcome in zip(calls, outcomes, strict=True):
                     if result.done():
                         continue
@@ -101,8 +139,9 @@ class Counters:
     async def _add_in_store(self, counter: _Counter, increments: list[Increment]) -> list[Any] | None:
         """Return each sum, or None if the store has written nothing because it cannot make these additions."""
         raw, timeout_s = counter
+        deadline = self._deadlines.deadline(timeout_s)
         _, _, _, ttl_ms = increments[0]  # Only the first one can create the counter.
-        stored = await self._add(raw, [addition for _, _, addition, _ in increments], ttl_ms, timeout_s)
+        stored = await self._add(raw, [addition for _, _, addition, _ in increments], ttl_ms, deadline)
         if stored is None:
             return None
         sums = []

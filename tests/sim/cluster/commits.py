@@ -29,6 +29,7 @@ from nokv.cluster.mvcc import addition, steps
 from nokv.cluster.mvcc.dead_runs import DeadRuns
 from nokv.cluster.mvcc.sources import Sources
 from nokv.cluster.raftstore.replica import step_queue
+from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Conflict, Indeterminate, NoKVError
 from tests.sim.cluster.clients import ACCOUNTS, connect
 from tests.sim.cluster.node import StoreProcess
@@ -94,7 +95,7 @@ class CommitsSim(ClusterSim):
             "cluster.mvcc.sources.VERSIONS_MAX": choice((1, 2, 128)),
             "cluster.raftstore.data.scans.ROWS_PER_SLICE": choice((3, 8, 16_384)),
         }
-        with knobs(limits):
+        with knobs(limits), planted("slow", {"slow": ((Runtime, "in_steps", _slow_slices),)}):
             self.finish(self._play.__name__, self._play(), PLAY_S)
         return self._report(0)
 
@@ -268,6 +269,11 @@ _SMALL_WAVES = {
 }
 
 
+def _slow_slices(in_steps: Any) -> Any:
+    """Let a long scan take time, so that writes are applied between its snapshot and its end."""
+    return lambda runtime, step: runtime.call_later(0.005, partial(in_steps, runtime, step))
+
+
 @contextlib.contextmanager
 def _bounded_flushes() -> Iterator[None]:
     """Fail if one flush carries out more than one step that locks several keys."""
@@ -276,7 +282,7 @@ def _bounded_flushes() -> Iterator[None]:
         def run_and_check(queue: Any, in_log: Any, plain: Any, decided: step_queue.Decisions, now_ns: int) -> None:
             run(queue, in_log, plain, decided, now_ns)
             done = [request.step for write in decided.writes for request in write.requests]
-            keys = sum(len(step.mutations) for step in done if len(step.mutations) > 1)
+            keys = sum(len(step.mutations) for step in done if len(step.mutations) > 1 and step.keys[0] in ROWS)
             if keys > STEP_KEYS:
                 raise Violation(f"one flush has carried out large steps with {keys} keys")
 

@@ -8,6 +8,7 @@ import pytest
 
 from nokv.api.numeric import addition
 from nokv.client.counters import Counters
+from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import PLAIN
 from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import NotFound, UsageError
@@ -90,6 +91,20 @@ async def it_gets_its_turn_beside_a_run_that_never_pauses(stage):
     assert tap.requests == ["ADD"] * 10 and int(await db.get(A)) // 1000 == 10
 
 
+async def a_cancelled_call_does_not_overtake_the_next_write(stage):
+    db = await stage.client()
+    for by in (1, 10**100):  # The second one needs a transaction.
+        for iterations in range(1, 8):
+            counting = asyncio.create_task(db.increment(A, by))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            counting.cancel()
+            await asyncio.wait([counting])
+            await db.put(A, b"7")
+            await asyncio.sleep(0.1)
+            assert await db.get(A) == b"7" and not db.backend.unfixed
+
+
 async def a_store_of_the_previous_release_is_not_asked_again_for_a_while(stage):
     db = await stage.client()
     tap = Tap(db)
@@ -115,6 +130,7 @@ async def a_store_of_the_previous_release_is_not_asked_again_for_a_while(stage):
         other_codecs_and_long_numbers_use_a_transaction,
         versions_are_counted_and_dropped_families_refused,
         it_gets_its_turn_beside_a_run_that_never_pauses,
+        a_cancelled_call_does_not_overtake_the_next_write,
         a_store_of_the_previous_release_is_not_asked_again_for_a_while,
     ],
 )
@@ -135,8 +151,13 @@ async def test_the_task_that_commits_may_begin_at_once(monkeypatch):
 
         return loop.create_task(finish())
 
-    async def add(_key, _additions, _ttl_ms, _timeout_s):
+    async def add(_key, _additions, _ttl_ms, _deadline):
         return b"41"
 
     monkeypatch.setattr(asyncio, "create_task", eagerly)
-    assert await Counters(add).increment((PLAIN, A, addition(1), None), 5.0, run=None) == 42
+    assert (
+        await Counters(add, Deadlines(5, lambda _: 0, (), ""), {}).increment(
+            (PLAIN, A, addition(1), None), 5.0, run=None
+        )
+        == 42
+    )
