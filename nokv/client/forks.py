@@ -20,6 +20,7 @@ LAZY_MODULES = (
     "nokv.api.async_typed",
     "nokv.client.counters",
     "nokv.client.txn.adding",
+    "nokv.client.txn.claims",
     "nokv.client.txn.commit",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",

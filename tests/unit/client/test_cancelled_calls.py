@@ -36,6 +36,12 @@ def test_every_coroutine_method_has_a_case():
     async def script(stage):
         return await methods_without_a_case(await stage.client(), CLUSTER_CASES)
 
-    parts_of_others = {"scan.aclose", "snapshot.open", "transaction.begin", "transaction.keyspace"}
+    parts_of_others = {
+        "scan.aclose",
+        "snapshot.open",
+        "transaction.begin",
+        "transaction.keyspace",
+        "iterator.load_expiries",
+    }
     for_the_grpc_server = {"transaction.stored_expiries", "transaction.stored_versions"}
     assert play(script) <= {"store.close", *parts_of_others, *for_the_grpc_server}

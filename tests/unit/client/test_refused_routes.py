@@ -34,6 +34,7 @@ def test_concurrent_requests_go_on_to_the_next_voter(refusal, requests):
         deadlines, pool = Deadlines(5, random.Random(0).randrange, ("coordinator",), ""), Mock()
         pool.stream().is_stalled.return_value = False
         sender = Sender(deadlines, Mock(route=AsyncMock(side_effect=Unavailable("down"))), pool, defaultdict(int))
+        sender.resolver = Mock()
         sender.cache.insert(Route(CURRENT, CURRENT.peers[0], {number: f"store-{number}" for number in (1, 2, 3)}))
         deadline = deadlines.deadline(None)
 
