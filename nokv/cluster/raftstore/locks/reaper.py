@@ -5,6 +5,7 @@ Beside locks, the family `lock` holds *outcomes*, the records that tell how a tr
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
