@@ -135,6 +135,7 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/raftstore/control/stale_peers.py",
         "nokv/cluster/raftstore/control/stalls.py",
         "nokv/cluster/raftstore/locks/outcomes.py",
+        "nokv/cluster/raftstore/locks/reaper.py",
         "nokv/cluster/raftstore/node.py",
         "nokv/cluster/raftstore/operations/joiner.py",
         "nokv/cluster/raftstore/operations/members.py",
