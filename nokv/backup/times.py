@@ -17,6 +17,8 @@ __all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 _NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")  # a leading @ is allowed, as by `date -d`
 _COMPACT_DATE = re.compile(r"20[0-9]{6}([0-9]{6})?")  # YYYYMMDD or YYYYMMDDhhmmss
 _UTC = re.compile(r" ?(UTC|GMT)$")  # the only names of zones that are unambiguous
+# `fromisoformat` skips some words before a zone, and takes any character for the one between date and time.
+_ISO_SHAPE = re.compile(r"[0-9]{4}-?[0-9W]{2,3}-?[0-9]{0,2}([Tt _][0-9:.,]+ ?(Z|[+-][0-9:]+)?)?")
 _MS_MAX = 1 << 45  # after the year 3000
 _PERIOD_S_MAX = 10**12
 
@@ -37,8 +39,8 @@ def parse_timestamp(text: str) -> int:
             if 10**17 <= number < 12 * 10**17:  # A timestamp. As nanoseconds, it would be before 2009.
                 return int(number)
             ms = _unix_ms(number)
-        elif text[:4].isdigit():  # ISO 8601, which begins with the year
-            ms = _ms(datetime.fromisoformat(_UTC.sub("Z", text)))
+        elif _ISO_SHAPE.fullmatch(iso := _UTC.sub("Z", text)):
+            ms = _ms(datetime.fromisoformat(iso))
         else:  # Unlike the parser of `email`, this refuses every word that it does not understand.
             ms = _ms(datetime.strptime(_UTC.sub(" Z", text), "%a, %d %b %Y %H:%M:%S %z"))
     except (ValueError, OverflowError, OSError):

@@ -234,7 +234,14 @@ def test_if_missing_with_other_sources_only():
 
 @pytest.mark.parametrize(
     "text",
-    ["Mon 02 Mar 2026 02:30:00 PM UTC", "Mon, 2 Mar 2026 20:00:00 IST", "2026-03-02 02:30 PM", "Mar 2 2026 2:30"],
+    [
+        "Mon 02 Mar 2026 02:30:00 PM UTC",
+        "Mon, 2 Mar 2026 20:00:00 IST",
+        "2026-03-02 02:30 PM",
+        "Mar 2 2026 2:30",
+        "2026-03-02 02:30:00.000000 PM UTC",
+        "2026-03-02+01:00",
+    ],
 )
 def test_no_word_of_a_time_is_dropped(text):
     with pytest.raises(nokv.UsageError, match="is not a time"):
