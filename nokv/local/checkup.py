@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -52,6 +51,8 @@ def versions() -> Iterator[Finding]:
     with tempfile.TemporaryDirectory(prefix="nokv-doctor-") as scratch:
         nokv.open(f"{scratch}/db").close()
     yield Finding(OK, f"nokv {nokv.__version__} on Python {platform.python_version()}; the compiled engine works")
+    from importlib import metadata  # A promotion imports this module for other checks, and this import is slow.
+
     try:
         required = metadata.requires("nokv") or []
     except metadata.PackageNotFoundError:

@@ -90,10 +90,12 @@ class ClusterTransactions:
         # 1. Read the keys of the conditions, and those whose writes keep their time to live.
         conditions = request.conditions
         checked = [(check.family, check.key) for check in conditions]
-        versioned = [(check.family, check.key) for check in conditions if check.HasField("version_equals")]
         kept = [(write.family, write.key) for write in request.writes if write.keep_ttl]
         values = await self._read(txn, checked + kept)
+        # Exactly the missing keys have the version 0, so an insert needs no timestamp and no read of versions.
+        versioned = [key for key, check in zip(checked, conditions, strict=True) if check.version_equals]
         versions = await _by_family(txn.stored_versions, versioned, families)
+        versions |= {key: 0 for key in checked if values[key] is None}
 
         # 2. Check the conditions.
         failed = [i for i, key in enumerate(checked) if not holds(conditions[i], values[key], versions.get(key))]
