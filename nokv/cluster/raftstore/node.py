@@ -338,7 +338,8 @@ class StoreNode:
         pause_ticks = round(options.pause_ms / 1000 / config.tick_interval_s)
         pause_ticks = min(pause_ticks, PAUSE_TIMEOUTS_MAX * options.election_ticks)
         grace_ticks = max(0, pause_ticks - options.election_ticks)
-        store_heartbeat_ticks = max(options.heartbeat_ticks, options.election_ticks // 3)
+        # Two heartbeats fit into an election timeout with room to spare, so the loss of one starts no election.
+        store_heartbeat_ticks = max(options.heartbeat_ticks, 2 * options.election_ticks // 5)
         make_host = partial(
             MultiRaftHost,
             storage.raftlog,

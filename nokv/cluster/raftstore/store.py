@@ -142,6 +142,11 @@ class RegionStore:
         self.swaps.tick()
         self.storage.removed.tick()
 
+    @property
+    def has_waiting_requests(self) -> bool:
+        """True if a request may be waiting for a tick to answer it."""
+        return self.watchers.has_waiters or self.replicas.rounds.has_waiters
+
     def check(self) -> None:
         """Test the invariants of the parts. The simulators call this after every step."""
         for peer in self.router:

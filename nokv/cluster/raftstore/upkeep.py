@@ -23,6 +23,8 @@ UPKEEP_TICKS = 50
 """The logs are checked once in this many ticks, even if nothing is flushed."""
 UPKEEP_IDLE_TICKS = 20 * UPKEEP_TICKS
 """The same interval for a store without writes. A follower that has caught up may still allow a truncation."""
+SAVED_TICKS_MAX = 10
+"""An idle store does its periodic work once it has saved up this many ticks."""
 
 
 class Upkeep:
@@ -30,7 +32,7 @@ class Upkeep:
         self._store = store
         self._storage = store.storage
         self._tasks = tasks
-        self._due_ticks = 0
+        self._due_ticks = self._saved_ticks = 0
         self._ticked = asyncio.Event()
         self._flushing: asyncio.Task[None] | None = None
         self._stopped = False
@@ -64,8 +66,14 @@ class Upkeep:
             cleaner.tick()
 
     def _note_ticks(self, count: int) -> None:
-        self._due_ticks += count
-        self._ticked.set()
+        """Let `run` do these ticks. While the host rests and no request waits, they are saved up and done together."""
+        self._saved_ticks += count
+        is_resting = count > 1 and not self._store.has_waiting_requests
+        if not is_resting or self._saved_ticks >= SAVED_TICKS_MAX:
+            # Work that has begun since the ticks were saved must not seem to have lasted for them.
+            self._due_ticks += self._saved_ticks if is_resting else count
+            self._saved_ticks = 0
+            self._ticked.set()
 
     def _shorten_logs(self) -> None:
         """Truncate the logs, and start a flush if they are still too long because their entries are not flushed."""

@@ -83,6 +83,10 @@ class Rounds:
             if not self._under_way:
                 self._release()
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waited_for or self._under_way)
+
     def tick(self) -> None:
         """End an overdue round, and answer the requests whose deadline has passed. Idle regions cost nothing."""
         self._ticks += 1

@@ -143,6 +143,10 @@ class Watchers:
         for waiter in self._waiters.pop(peer, ()):
             self._serve_or_keep(peer, waiter)
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiters)
+
     def tick(self) -> None:
         """Answer the requests that have waited long enough, and those of replicas that no longer lead."""
         self.indexes.tick()
