@@ -71,8 +71,8 @@ def _grant_over_open_era(original: Any) -> Any:
 
 
 def _extend_before_append(original: Any) -> Any:
-    def next_fence(self: Any, *arguments: int) -> int | None:
-        fence: int | None = original(self, *arguments)
+    def next_fence(self: Any, *arguments: int, **options: bool) -> int | None:
+        fence: int | None = original(self, *arguments, **options)
         if fence is not None:
             self.extend(fence)
         return fence
