@@ -28,8 +28,7 @@ async def _founded_ms(admin: Admin) -> int:
     """Return the time of the meta-root's first event, or EARLIEST_MS if it has been trimmed or cannot be read."""
 
     async def first_event_ms(address: str) -> int:
-        root = admin.root(address)
-        events = (await root.read_message(1, 1)).events
+        events = (await admin.root(address).read_message(1, 1)).events
         return max([EARLIEST_MS, *(event.time_ms for event in events if event.token.revision == 1)])
 
     try:

@@ -126,8 +126,7 @@ class Observer:
 
     async def _lease_holder(self, admin: Admin) -> str:
         for record in self._others:
-            coordinator = admin.coordinator(record.address)
-            status = await coordinator.status_message()
+            status = await admin.coordinator(record.address).status_message()
             if status.lease_holder:
                 return f"{record.name} holds the lease in era {status.lease.era}"
         raise Unavailable("no other coordinator holds the lease")

@@ -171,8 +171,7 @@ async def _equal_apart_from_expiry(admin: Admin, stores: Mapping[int, str], regi
     """Return True if the replicas have the same checksum without the values that expire by one common time."""
 
     async def newest_timestamp(address: str) -> int:
-        store = admin.store(address)
-        return (await store.execution_status()).newest_timestamp
+        return (await admin.store(address).execution_status()).newest_timestamp
 
     async def checksum(address: str, read_ts: int, cut_off_ms: int) -> int:
         total = 0
@@ -199,7 +198,6 @@ async def _equal_apart_from_expiry(admin: Admin, stores: Mapping[int, str], regi
 
 async def _applied(admin: Admin, address: str, region_id: int) -> int:
     try:
-        store = admin.store(address)
-        return (await store.region_status(region_id)).applied_index
+        return (await admin.store(address).region_status(region_id)).applied_index
     except NoKVError:
         return 0  # The request for its digest will report the error.

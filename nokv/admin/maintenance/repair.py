@@ -243,8 +243,7 @@ class _Repair:
             await publish_departure(self._admin, state, store_id)
         elif not state.store(store_id).drains and await store_runs(self._admin, state, store_id):
             # The event would remove an empty store at once, although it runs.
-            store = self._admin.store(state.store(store_id).store.address)
-            await store.drain()
+            await self._admin.store(state.store(store_id).store.address).drain()
 
     def _report(self, state: ClusterState, pending: set[int]) -> None:
         finished = self._pending - pending
@@ -278,8 +277,7 @@ class _Repair:
         if route.leader is None:
             raise Unavailable("it has no leader")
         admin = self._admin
-        coordinator = admin.coordinator(state.holder)
-        timestamp = await coordinator.tso(hold_ms=HOLD_MS)
+        timestamp = await admin.coordinator(state.holder).tso(hold_ms=HOLD_MS)
         # Only a working leader reports a lock.
         leader = admin.store(state.store(route.leader.store_id).store.address)
         with suppress(KeyLocked):

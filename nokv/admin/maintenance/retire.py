@@ -46,8 +46,7 @@ async def drain_store(admin: Admin, store_id: int, *, undo: bool = False) -> Dra
             f"store {store_id} does not answer at {view.store.address}",
             hint=f"if it is lost: nokv store replace {store_id}",
         )
-    store = admin.store(view.store.address)
-    answer = await store.drain(undo=undo)
+    answer = await admin.store(view.store.address).drain(undo=undo)
     return {
         "store_id": store_id,
         "drains": answer.drains,

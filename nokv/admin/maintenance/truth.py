@@ -46,8 +46,7 @@ async def root_state(admin: Admin, addresses: list[str], *, linearizable: bool =
     """Return the state as a protobuf message. If `linearizable` is true, it comes from the leader."""
 
     async def ask(address: str) -> root_pb2.RootState:
-        peer = admin.root(address, FAILOVER_S)
-        return (await peer.snapshot_message(linearizable=linearizable)).state
+        return (await admin.root(address, FAILOVER_S).snapshot_message(linearizable=linearizable)).state
 
     return await admin.first_answer(addresses, ask)
 
@@ -59,8 +58,7 @@ async def root_events(admin: Admin, addresses: list[str], *, from_revision: int 
     while True:
 
         async def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
-            peer = admin.root(address, FAILOVER_S)
-            return await peer.read_message(start, PAGE)
+            return await admin.root(address, FAILOVER_S).read_message(start, PAGE)
 
         answer = await admin.first_answer(addresses, ask)
         for event in answer.events:
@@ -76,8 +74,7 @@ async def _records(admin: Admin, addresses: list[str], last: int) -> AsyncIterat
     while next_revision <= last:
 
         async def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
-            peer = admin.root(address, FAILOVER_S)
-            answer = await peer.read_message(start, PAGE)
+            answer = await admin.root(address, FAILOVER_S).read_message(start, PAGE)
             if not answer.events and answer.last.revision < last:
                 raise Unavailable(f"{address} is behind: at revision {answer.last.revision} of {last}")
             return answer

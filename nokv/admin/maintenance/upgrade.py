@@ -29,7 +29,6 @@ RESUME_S = 2.0
 UNNAMED_RELEASE = "0.2.0 or earlier"
 """The release of a process that reports none."""
 
-
 Roots = Mapping[int, str] | None
 """The addresses of the meta-roots by their ids. They are used if no coordinator names any."""
 
@@ -40,16 +39,14 @@ async def upgrade_status(admin: Admin, meta_roots: Roots = None) -> UpgradeStatu
 
 
 async def _status(admin: Admin, facts: Facts) -> UpgradeStatus:
-    processes = [await _about(admin, "coordinator", c.address, c.address) for c in facts.coordinators]
+    processes = await admin.each(_about(admin, "coordinator", c.address, c.address) for c in facts.coordinators)
     # The lease holder counts even if the caller's list of coordinators lacks it.
     named = {process["name"] for process in processes} | set(admin.coordinators)
     holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
-    processes += [await _about(admin, "coordinator", name, holders[name]) for name in holders if name not in named]
-
-    processes += [
-        await _about(admin, "meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots
-    ]
-    processes += [await _about(admin, "store", f"store-{store.store_id}", store.address) for store in facts.members()]
+    others = [("coordinator", name, holders[name]) for name in holders if name not in named]
+    others += [("meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots]
+    others += [("store", f"store-{store.store_id}", store.address) for store in facts.members()]
+    processes += await admin.each(_about(admin, *process) for process in others)
 
     # A format is on as soon as one process knows that it is.
     enabled = {name for process in processes for name in process["formats_enabled"]}
@@ -70,15 +67,12 @@ async def _about(admin: Admin, role: str, name: str, address: str) -> ReleaseRow
     status: Any
     try:
         if role == "coordinator":
-            coordinator = admin.coordinator(address)
-            status = await coordinator.status_message()
+            status = await admin.coordinator(address).status_message()
             name = status.coordinator_id
         elif role == "meta-root":
-            root = admin.root(address)
-            status = await root.status()
+            status = await admin.root(address).status()
         else:
-            store = admin.store(address)
-            status = await store.execution_status(brief=True)
+            status = await admin.store(address).execution_status(brief=True)
     except NoKVError as error:
         return {**row, "error": str(error)}
     release = status.release
@@ -141,8 +135,7 @@ async def _check_timestamps(admin: Admin, facts: Facts) -> None:
     holders += [one.holder_address for one in facts.coordinators if one.holder_address]
     try:
         if holders:
-            holder = admin.coordinator(holders[0])
-            await holder.tso(hold_ms=1)
+            await admin.coordinator(holders[0]).tso(hold_ms=1)
     except (RetryError, Unavailable) as error:
         raise NotYet(f"no timestamps are handed out yet: {error}") from error
 

@@ -22,8 +22,7 @@ async def cluster_usage(admin: Admin, spans: Sequence[KeyRange], prefix_bytes: i
 
     async def ask(address: str, region_ids: list[int]) -> Sequence[admin_pb2.PrefixUsage]:
         try:
-            store = admin.store(address)
-            return (await store.usage(region_ids, spans, prefix_bytes)).prefixes
+            return (await admin.store(address).usage(region_ids, spans, prefix_bytes)).prefixes
         except Unavailable:
             avoided.add(address)
             raise

@@ -230,5 +230,4 @@ async def _ask_target(admin: Admin, request: PeerRequest) -> RegionStatus | None
     """Return the region's status on the peer's own store, or None if the request does not name that store."""
     if not request.target_address:
         return None
-    target = admin.store(request.target_address)
-    return await target.region_status(request.region_id)
+    return await admin.store(request.target_address).region_status(request.region_id)
