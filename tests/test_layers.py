@@ -456,6 +456,31 @@ def test_procedures_have_no_sleep_clock_thread_or_connection_of_their_own() -> N
     _report(wrong)
 
 
+def test_no_command_calls_another() -> None:
+    """Commands share procedures, whose arguments and reports have types. Only the frame runs a command."""
+    paths = [path.relative_to(ROOT).as_posix() for path in sorted((ROOT / "nokv/cli/commands").rglob("*.py"))]
+    commands = {path: _commands_in(path) for path in paths}
+    assert "replace" in commands["nokv/cli/commands/cluster/site_changes.py"]
+    wrong = []
+    for path in paths:
+        # These are the names under which the file has commands: its own, imported ones, and those of imported modules.
+        names = set(commands[path])
+        for node in ast.walk(ast.parse((ROOT / path).read_text())):
+            for alias in node.names if isinstance(node, ast.ImportFrom) else ():
+                module, name = (node.module or "").replace(".", "/"), alias.asname or alias.name
+                names |= {name} if alias.name in commands.get(f"{module}.py", ()) else set()
+                names |= {f"{name}.{command}" for command in commands.get(f"{module}/{alias.name}.py", ())}
+        for name, call in _calls(path):
+            runs_command = name.removesuffix(".callback") in names or name.endswith((".main", ".invoke", ".forward"))
+            wrong += [f"{path}:{call.lineno}: calls {name}"] if runs_command else []
+    _report(wrong)
+
+
+def _commands_in(path: str) -> set[str]:
+    functions = (node for node in ast.parse((ROOT / path).read_text()).body if isinstance(node, ast.FunctionDef))
+    return {one.name for one in functions if any(".command(" in ast.unparse(mark) for mark in one.decorator_list)}
+
+
 def test_the_reader_sees_what_it_must() -> None:
     text = "import time\nfrom nokv import pb\nif TYPE_CHECKING:\n    import os\ndef f():\n    import grpc.aio\n"
     found = [(i.module, i.line, i.typing_only) for i in _python_imports("nokv/cluster/raft/x.py", text)]

@@ -393,9 +393,13 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
         if (successor := site.successor_of(old)) is None:
             raise UsageError(f"{host} has been removed already", hint="add the new machine instead")
         if named and successor not in named:
-            hosts = successor.machine.host, named[-1].machine.host
+            present, wanted = successor.machine.host, named[-1].machine.host
             again = Hint(
-                "cluster replace SITE {} --with {}", *hosts, needs=Needs.NOTHING, note="to replace that one too"
+                "cluster replace SITE {} --with {}",
+                present,
+                wanted,
+                needs=Needs.NOTHING,
+                note="to replace that one too",
             )
             raise UsageError(f"{successor.machine.host} has replaced {host} already", hint=again)
         return

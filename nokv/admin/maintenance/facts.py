@@ -35,7 +35,6 @@ from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, expiry_text, split_address
 
 __all__ = [
-    "CHANGE_POLLS_S",
     "HEARTBEAT_DUE_MS",
     "TIMEOUT_S",
     "CoordinatorFacts",
@@ -65,8 +64,9 @@ SLOW_COORDINATOR_S = 5.0
 HEARTBEAT_DUE_MS = 2_500
 """A running store sends its next heartbeat within this time, even if one of its coordinators does not answer."""
 HEARTBEAT_POLL_S = 0.25
-CHANGE_POLLS_S = (0.05, 0.1, 0.2, 0.4, 0.8)
-"""A region that seems to lack a leader or a replica is asked again for the sum of these, as it may be changing."""
+CHANGE_S = 1.5
+"""A region that seems to lack a leader or a replica is asked again for this long, in case it is only changing."""
+CHANGE_POLL_S = 0.1
 CHANGING_MAX = 64
 """If more regions than this seem to lack something, the cause is no split or merge, and they are not asked again."""
 
@@ -249,9 +249,7 @@ async def gather(
             facts = await collect(admin, stores, meta_roots, probe=True, all_coordinators=all_coordinators)
             for store in facts.stores.values():
                 store.sends_heartbeats = bool(store.error) and store.store_id in running
-        await admin.observe(
-            lambda: _follow_changes(admin, facts), operator.not_, wait_s=sum(CHANGE_POLLS_S), poll_s=CHANGE_POLLS_S[1]
-        )
+        await admin.observe(lambda: _follow_changes(admin, facts), operator.not_, wait_s=CHANGE_S, poll_s=CHANGE_POLL_S)
     if admin.tls is not None:
         facts.certificates = await _check_certificates(admin, facts)
     return facts

@@ -34,7 +34,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.rpc.region import PART_BYTES, Region
+from nokv.rpc.region import PART_BYTES, Peer, Region
 
 __all__ = ["Goal", "Progress", "assess", "check_repair", "default_replicas", "repair"]
 
@@ -75,6 +75,12 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
         has_enough_voters = len(region.voters()) >= request.replicas
         if has_enough_voters and region.peer_on(leaving) is None and not region.former_voters:
             continue
+        if not _has_majority(region, state, candidates):
+            progress.obstacles[region.region_id] = PreconditionFailed(
+                f"region {region.region_id} has no leader, so its replicas cannot be changed",
+                hint="start a majority of its stores. If that is impossible: nokv region recover --help",
+            )
+            continue
         try:
             used_bytes, _ = route.size
             parts = used_bytes // PART_BYTES + 1  # A large region is copied in parts, which may go to different stores.
@@ -114,17 +120,20 @@ def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
     return candidates
 
 
-def _has_majority(region: Region, candidates: dict[int, Candidate]) -> bool:
-    return region.has_majority({store_id for store_id in region.stores() if candidates[store_id].live})
+def _has_majority(region: Region, state: ClusterState, candidates: dict[int, Candidate]) -> bool:
+    """Return True if enough voters run. One that has lost its log, as with a new disk, does not vote."""
+
+    def is_lost(peer: Peer) -> bool:
+        problems = state.stores[peer.store_id].problems
+        return any((one.region_id, one.peer_id) == (region.region_id, peer.peer_id) for one in problems)
+
+    return region.has_majority(
+        {one.store_id for one in region.peers if candidates[one.store_id].live and not is_lost(one)}
+    )
 
 
 def _check_possible(region: Region, size: int, candidates: dict[int, Candidate], request: RepairRequest) -> None:
     """Raise PreconditionFailed unless the region can get its replicas. Their room is reserved in `candidates`."""
-    if not _has_majority(region, candidates):
-        raise PreconditionFailed(
-            f"region {region.region_id} has no leader, so its replicas cannot be changed",
-            hint="start a majority of its stores. If that is impossible: nokv region recover --help",
-        )
     staying = {peer.store_id for peer in region.voters() if not candidates[peer.store_id].leaves}
     staying |= {peer.store_id for peer in region.peers if candidates[peer.store_id].takes}
     while len(staying) < request.replicas:
@@ -262,7 +271,7 @@ class _Repair:
         candidates = _candidates(state, self._goal.leaving)
         for route in state.routes:
             region_id = route.region.region_id
-            should_serve = region_id in self._repaired or _has_majority(route.region, candidates)
+            should_serve = region_id in self._repaired or _has_majority(route.region, state, candidates)
             if region_id in self._readable or not should_serve:
                 continue
             try:

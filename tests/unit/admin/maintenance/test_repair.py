@@ -17,7 +17,7 @@ SIZE = 100 * MB
 ROOMY = Disk(9_000 * MB, 10_000 * MB)
 
 
-def plan(members, goal, running, *, disks=None):
+def plan(members, goal, running, *, disks=None, emptied=None):
     """Repair regions with these members among the stores 1 to 6. Return the changed ones, and the first obstacle."""
     regions = [Region(number, peers=region_of(text).peers) for number, text in enumerate(members, 1)]
     state = ClusterState("c:1", CoordinatorStatusResponse(), {}, [Route(one, None, (), (SIZE, 1)) for one in regions])
@@ -31,10 +31,19 @@ def plan(members, goal, running, *, disks=None):
             last_heartbeat_ms=1,
             stats={"disk_free_bytes": disk.free_bytes, "disk_size_bytes": disk.size_bytes},
         )
+    for region in regions if emptied else ():
+        state.stores[emptied].problems.add(region_id=region.region_id, peer_id=region.peer_on(emptied).peer_id)
     request = RepairRequest(goal.replicas or default_replicas(state, goal.leaving), goal.successor)
     progress = assess(state, goal.leaving, request)
     moves = {one.region.region_id: stores_after(one.region, candidates, request) for one in progress.possible}
     return moves, str(next(iter(progress.obstacles.values()), ""))
+
+
+def test_a_running_store_with_a_new_disk_gives_a_region_no_majority():
+    assert plan(["1 2 3"], Goal(3, 4), [1, 2, 4], emptied=2) == (
+        {},
+        "region 1 has no leader, so its replicas cannot be changed",
+    )
 
 
 def stores_after(region, candidates, request):
