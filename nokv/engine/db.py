@@ -302,6 +302,7 @@ class DB(Core, DirectoryMapping):
 
         report()
         self._compact_with(merge)
+        self._writable().cleaner.forget_growth()
         report()
 
     def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:

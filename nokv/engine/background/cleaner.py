@@ -178,6 +178,10 @@ class Cleaner:
             self.prepare_close(store, flushes=True)
             self._examined_sequence = sequence
 
+    def forget_growth(self) -> None:
+        """Let the present size be no reason for a survey at the close, because a compaction has just seen all data."""
+        self._opened_bytes = self._versions.current.stored_bytes()
+
     def begin_last_round(self, store: WritableStore) -> bool:
         """Begin a round for a close, and return True, if the garbage is too much to leave to a later program."""
         versions = self._versions
