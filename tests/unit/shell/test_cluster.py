@@ -270,9 +270,11 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 def test_on_a_terminal(planes: FakePlanes, tmp_path: Path) -> None:
     planes.data[b"user:1"] = b"\x1b]0;pwned\x07"
+    planes.data[b"user:2"] = b'{"price":1.50,"tags":[]}'
     planes.data.update({b"row:%03d" % n: b"v" * 100 for n in range(100)})
     with Terminal(tmp_path, "nokv_shell.main", f"nokv://{planes.address}", columns=60, PAGER="sed -n '$='") as terminal:
         assert "\\x1b]0;pwned\\x07" in terminal.run("get user:1")
+        assert '{\n  "price": 1.50,\n  "tags": []\n}' in terminal.run("get user:2")
         assert terminal.run("scan row:").endswith("\n101"), "the pager got every row, and the line below them"
         assert terminal.run("scan row: --limit 1").split("\n")[1] == f"row:000  {'v' * 50}…"
         colours = set()
