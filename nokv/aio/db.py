@@ -21,7 +21,6 @@ from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
 from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction
 from nokv.aio.watch import AsyncWatcher
-from nokv.api.derived import run_async_transaction
 from nokv.api.losses import check_attempts
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.attempts import Attempts
@@ -99,26 +98,29 @@ class AsyncDB(Reads, Writes):
         isolation: Isolation = None,
     ) -> T:
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
-        check_attempts(attempts_max)
+        if attempts_max < 1:
+            check_attempts(attempts_max)
         began_ns = time.monotonic_ns()
-        latest: Transaction
         attempts: Attempts | None = None  # these two are created after the first conflict
         turn: Turn | None = None
-
-        def begin() -> AsyncTransaction:
-            nonlocal latest
-            latest = self._target.transaction(sync=sync, isolation=isolation)
-            return AsyncTransaction(self._host, latest)
-
-        async def lost(error: Conflict) -> None:
-            nonlocal attempts, turn
-            attempts = attempts or self._target._attempts(attempts_max, began_ns)
-            turn = turn or Turn(self._host.queues())
-            await self._after_loss(attempts, turn, scope, latest, error)
-
         with Scope(self._target) as scope:
             try:
-                return await run_async_transaction(begin, function, lost)
+                while True:
+                    inner = self._target.transaction(sync=sync, isolation=isolation)
+                    txn = AsyncTransaction(self._host, inner)
+                    try:
+                        answer = await function(txn)
+                        try:
+                            if not inner.closed:
+                                await txn.commit()
+                            return answer
+                        except Conflict as error:
+                            attempts = attempts or self._target._attempts(attempts_max, began_ns)
+                            turn = turn or Turn(self._host.queues())
+                            await self._after_loss(attempts, turn, scope, inner, error)
+                    finally:
+                        if not inner.closed:
+                            await txn.rollback()
             finally:
                 if turn is not None:
                     turn.leave()

@@ -25,13 +25,15 @@ from nokv.api.ranges import contains, first_overlap, merged, widened
 from nokv.api.types import Range
 from nokv.errors import Conflict, UsageError
 
-__all__ = ["CLUSTER_PATIENCE_S", "DIRECTORY_PATIENCE_S", "HOLD_S_MAX", "Losses", "check_attempts"]
+__all__ = ["HOLD_S_MAX", "QUICK_S", "Losses", "check_attempts"]
 
 FREE_ATTEMPTS = 3
-"""This many attempts have no priority, unless they take LONG_S."""
+"""After this many losses a call gets priority if they have wasted WASTED_S, or if half of its attempts are gone."""
+WASTED_S = 0.1
+QUICK_ATTEMPTS, QUICK_S = 7, 0.001
+"""Quicker attempts cost less than a claim, so they go on until this many have been lost, and have taken this long."""
 LONG_S = 10.0
-DIRECTORY_PATIENCE_S, CLUSTER_PATIENCE_S = 0.001, 0.03
-"""A younger call gets no priority while half of its attempts are left, because a claim costs more than those."""
+"""An attempt that takes this long is lost only once without priority."""
 HOLD_S, HOLD_S_MAX = 2.0, 3600.0
 """A claim lasts for twice the longest earlier attempt plus HOLD_S, but at most HOLD_S_MAX."""
 LAPSES_MAX = 3
@@ -54,16 +56,17 @@ def check_attempts(attempts_max: int) -> None:
 class Losses:
     """The lost attempts of one call of `run`. All ranges are of stored keys, and all times of one monotonic clock.
 
-    `family_of(key)` returns the range of a key's family. An `attempts_max` of None means that it never gives up, and
-    a `patience_s` of None that it never gets priority."""
+    `family_of(key)` returns the range of a key's family. An `attempts_max` of None means that it never gives up.
+    `count` attempts have been lost already."""
 
     def __init__(
         self,
         attempts_max: int | None,
         began_s: float,
-        patience_s: float | None,
         family_of: Callable[[bytes], Range],
+        *,
         count: int = 0,
+        has_priority: bool = True,
     ) -> None:
         self.count = count
         self.wants_priority = False
@@ -71,10 +74,11 @@ class Losses:
         """The keys that the next attempt claims if it `wants_priority`."""
         self._attempts_max = attempts_max
         self._began_s = began_s
-        self._patience_s = patience_s
+        self._has_priority = has_priority  # False if the database gives none
         self._family_of = family_of
         self._used: list[Range] = []  # the ranges that the attempts without priority have used
         self._longest_s = 0.0
+        self._wasted_s = 0.0  # the time of all attempts, without the pauses between them
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
         self._lapses = 0
         self._own_losses = 0  # the attempts whose function has written a key that it has read, through another handle
@@ -111,6 +115,7 @@ class Losses:
         age_s = now_s - self._began_s
         self._lapses += self.wants_priority and attempt_s > self.hold_s
         self._longest_s = max(self._longest_s, attempt_s)
+        self._wasted_s += attempt_s
         if self._is_hopeless(age_s):
             error.args = (f"{error}; run gave up, having {self._summary(error, age_s)}", *error.args[1:])
             _replace_hint(error, self._hint())
@@ -123,19 +128,19 @@ class Losses:
 
         if self.wants_priority:
             self._extend_claim(used)
-            return
-        if self._patience_s is not None:
+        elif self._has_priority:
             self._used += used
-        if self._is_due(age_s):
-            self.wants_priority = True
-            self.claim, self._used = merged(self._used), []
+            if self._is_due():
+                self.wants_priority = True
+                self.claim, self._used = merged(self._used), []
 
-    def _is_due(self, age_s: float) -> bool:
+    def _is_due(self) -> bool:
         """Return True if the next attempt gets priority."""
-        if self._patience_s is None:
-            return False
-        runs_out = self._attempts_max is not None and 2 * self.count >= self._attempts_max
-        return age_s >= LONG_S or (self.count >= FREE_ATTEMPTS and (runs_out or age_s >= self._patience_s))
+        if self.count < FREE_ATTEMPTS:
+            return self._longest_s >= LONG_S
+        if self._attempts_max is not None and 2 * self.count >= self._attempts_max:
+            return True
+        return self._wasted_s >= (WASTED_S if self.count < QUICK_ATTEMPTS else QUICK_S)
 
     def _is_hopeless(self, age_s: float) -> bool:
         if self._attempts_max is None:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from nokv._ext.base.scopes import Scope
 from nokv.api.arguments import successor
 from nokv.api.derived import run_transaction
-from nokv.api.losses import DIRECTORY_PATIENCE_S, Losses
+from nokv.api.losses import Losses
 from nokv.api.types import Range
 from nokv.engine.claims import pauses_s, wait
 from nokv.engine.transaction import Transaction
@@ -26,7 +26,7 @@ class Attempts:
     def __init__(self, db: Any, attempts_max: int | None, began_ns: int, lost: int = 0) -> None:
         self._db = db
         self._attempt_began_s = began_ns / 1e9
-        self._losses = Losses(attempts_max, self._attempt_began_s, DIRECTORY_PATIENCE_S, _family_of, lost)
+        self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost)
         self._rank = 0  # 0 until the call asks for priority
         self._has_ended = False
 

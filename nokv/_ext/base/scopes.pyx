@@ -141,20 +141,25 @@ def current_rank(handle):
 # -- recording writes -------------------------------------------------------------------------------------------------
 def note_keys(handle, keys, Scope besides=None):
     """Record a write of these stored keys in the scopes around the caller."""
-    cdef list scopes = enclosing(handle) if open_count else None
-    if scopes is not None and besides in scopes:
-        scopes.remove(besides)
+    cdef list scopes = enclosing_others(handle, besides)
     if scopes:
         record(scopes, handle, [(key, key + b"\0") for key in keys])
 
 
 def note_ranges(handle, ranges, Scope besides=None):
     """Like `note_keys`, for ranges (first, end) in which an `end` of None means no bound."""
-    cdef list scopes = enclosing(handle) if open_count else None
-    if scopes is not None and besides in scopes:
-        scopes.remove(besides)
+    cdef list scopes = enclosing_others(handle, besides)
     if scopes:
         record(scopes, handle, list(ranges))
+
+
+cdef list enclosing_others(object handle, Scope besides):
+    if open_count == (besides is not None and besides.is_open):
+        return None
+    cdef list scopes = enclosing(handle)
+    if scopes is not None and besides in scopes:
+        scopes.remove(besides)
+    return scopes
 
 
 cpdef int note_batch(object handle, WriteBatch batch) except -1:

@@ -31,7 +31,7 @@ from nokv._ext.base.scopes import Held
 from nokv._ext.read.view import stored_expiry
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
-from nokv.api.losses import DIRECTORY_PATIENCE_S, check_attempts
+from nokv.api.losses import QUICK_S, check_attempts
 from nokv.api.numeric import addition, python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.errors import Closed, Conflict, NotFound
@@ -46,7 +46,7 @@ cdef int64_t SMALL_MAX = 999_999_999_999_999_999
 cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in succession lets later scans jump over them
 _KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
 
-cdef int64_t PATIENCE_NS = int(DIRECTORY_PATIENCE_S * 1e9)
+cdef int64_t QUICK_NS = int(QUICK_S * 1e9)
 cdef object ABSENT = pending.ABSENT
 cdef list NO_RANGES = []
 cdef object LOWER_BOUND = itemgetter(0)
@@ -512,12 +512,12 @@ def run(WritableStore db not None, function, tuple arguments not None, attempts_
             scope = new_scope(db)
             scope.enter()
             try:
-                answer = function(transaction, *arguments)
+                answer = function(transaction, *arguments) if arguments else function(transaction)
             finally:
                 scope.leave()
             may_be_quiet = scope.writes is None and (attempts_max is None or 2 * attempts < attempts_max)
             try:
-                if not transaction.open or transaction.try_commit(began_ns + PATIENCE_NS if may_be_quiet else 0):
+                if not transaction.open or transaction.try_commit(began_ns + QUICK_NS if may_be_quiet else 0):
                     return answer
             except Conflict as error:
                 further = db._attempts(attempts_max, began_ns, attempts - 1)

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from nokv._ext.base.scopes import Scope
 from nokv.api.derived import run_async_transaction, run_transaction
-from nokv.api.losses import CLUSTER_PATIENCE_S, Losses, check_attempts
+from nokv.api.losses import Losses, check_attempts
 from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.backend import Backend, Claim
 from nokv.client.keyspaces import stored_ranges, user_key
@@ -49,6 +49,7 @@ class Attempts:
     _backoff: Backoff | None = None
     _losses: Losses | None = None
     _claim: Claim | None = None
+    _wait: Callable[[Coroutine[Any, Any, None]], None]  # that of `run`
 
     def __init__(
         self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: Timeout, isolation: Isolation
@@ -79,11 +80,12 @@ class Attempts:
             with self:
                 return function(txn)
 
+        self._wait = wait
         with self._scope:
             try:
                 while True:
                     try:
-                        return run_transaction(lambda: begun(self._next()), attempt, partial(self._pause, wait))
+                        return run_transaction(lambda: begun(self._next()), attempt, self._pause)
                     except Conflict as error:
                         self._give_up_laziness(error)
             finally:
@@ -145,11 +147,11 @@ class Attempts:
         self._note_loss(error)
 
     # -- between two attempts -----------------------------------------------------------------------------------------
-    def _pause(self, wait: Callable[[Coroutine[Any, Any, None]], None], error: Conflict) -> None:
+    def _pause(self, error: Conflict) -> None:
         """Wait for priority, or in the queue of the key that was in conflict, or else back off."""
         losses = self._note_loss(error)
         if losses.wants_priority:
-            wait(self._take_priority(losses))
+            self._wait(self._take_priority(losses))
         elif not self._turn.wait(self._lost_on()):
             time.sleep(self._pause_s())
 
@@ -165,8 +167,7 @@ class Attempts:
         backend, last, reads = self._backend, self._last, self._reads
         assert last is not None
         if self._losses is None:
-            patience_s = CLUSTER_PATIENCE_S if backend.has_priority else None
-            self._losses = Losses(self._attempts_max, last.created_s, patience_s, _family_of)
+            self._losses = Losses(self._attempts_max, last.created_s, _family_of, has_priority=backend.has_priority)
 
         # Another write of a key that is only written also ends a commit here, so a claim includes those keys.
         written = [(key, key + b"\0") for key in last.lost_writes]
@@ -186,6 +187,7 @@ class Attempts:
         self._turn.leave()
         if self._claim is None:
             self._claim = self._backend.new_claim(self._scope)
+            self._backoff = None  # The pauses begin anew, because other writers wait during them.
         else:  # The cause may be one that needs time, such as a writer that has waited for longer, or a lost leader.
             await asyncio.sleep(self._pause_s())
         await self._claim.take(losses.claim, losses.hold_s, self._timeout_s)

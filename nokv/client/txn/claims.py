@@ -14,7 +14,6 @@ from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.ranges import coarsened
 from nokv.api.types import Range, Timeout
 from nokv.client.routing.attempt import Again
-from nokv.client.routing.retry import Backoff
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.finishing import Finishing
@@ -30,6 +29,8 @@ RANGES_MAX, BYTES_MAX = 1024, 128 << 10
 """A larger claim is made coarser."""
 FRESH_S = 0.25
 """A claim that has taken longer than this is renewed once, so that the attempt has nearly all of its time."""
+PAUSE_SHARE, PAUSE_S_MIN, PAUSE_S_MAX = 1 / 32, 0.002, 0.05
+"""A claim that must wait asks again after this share of its wait so far. Its keys may be idle for that long."""
 RELEASE_S = 1.0
 """The time limit for ending a claim, which otherwise expires."""
 
@@ -50,7 +51,7 @@ class ClusterClaim:
         await deadlines.on_loop()
         scope.rank = scope.rank or await self._oracle.timestamp(deadlines.deadline(timeout_s), UNREAD_MS)
         ranges = [(first, end or b"") for first, end in coarsened(keys, _fits)]
-        backoff = Backoff(deadlines.randrange, base_ms=2, cap_ms=50)
+        first_s = deadlines.now()
         may_renew = True
         while True:
             began_s = deadlines.now()
@@ -58,7 +59,7 @@ class ClusterClaim:
                 if deadlines.now() - began_s < FRESH_S or not may_renew:
                     return
                 may_renew = False
-            await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(min(max((deadlines.now() - first_s) * PAUSE_SHARE, PAUSE_S_MIN), PAUSE_S_MAX))
 
     async def _ask(self, ranges: Sequence[KeyRange], hold_s: float, deadline: float) -> bool:
         """Send each region its part of the claim. Return False if one of them lets it wait."""

@@ -18,7 +18,7 @@ def one(key):
 
 
 def new(attempts_max=1000):
-    return Losses(attempts_max, 0.0, 0.01, lambda key: (key[:1], successor(key[:1])))
+    return Losses(attempts_max, 0.0, lambda key: (key[:1], successor(key[:1])))
 
 
 def lose(losses, now_s, *keys, attempt_s=0.1):
@@ -53,7 +53,7 @@ def test_a_coarse_set_leaves_out_the_keys_between_its_clusters():
     assert all(contains(coarse, each) for each in keys) and first_overlap(coarse, [one(b"log:1")]) is None
 
 
-@pytest.mark.parametrize(("step_s", "free"), [(0.001, 10), (0.3, 3), (15.0, 1)])
+@pytest.mark.parametrize(("step_s", "free"), [(0.00011, 10), (0.001, 7), (0.3, 3), (15.0, 1)])
 def test_priority_comes_after_three_losses_but_later_for_quick_calls_and_sooner_for_slow_ones(step_s, free):
     losses = new()
     while not losses.wants_priority:

@@ -35,8 +35,8 @@ each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 
 @pytest.fixture(autouse=True)
 def _limits(monkeypatch):
-    """Give priority after exactly three losses, and let no claim expire on a slow machine."""
-    monkeypatch.setattr(attempts, "DIRECTORY_PATIENCE_S", 0)
+    """Give priority after a few losses, and let no claim expire on a slow machine."""
+    monkeypatch.setattr(losses, "WASTED_S", 0)
     monkeypatch.setattr(losses, "HOLD_S", 300)
 
 
