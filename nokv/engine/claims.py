@@ -9,8 +9,6 @@ The compiled write paths know only a *version* of the claims, which is 0 while t
 the owner of a claim may be in another process, or may never end it. Any thread may call the methods.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

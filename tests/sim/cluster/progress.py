@@ -7,6 +7,7 @@ stream   One or two long calls commit within ten attempts, beside small writes o
 moving   The same, if each attempt reads another key, and a writer follows it.
 hang     An attempt with priority hangs, or its client dies. A write of its key waits no longer than promised.
 chain    Long calls follow each other with priority and without a gap, and a small write still gets through.
+locks    A write of two regions waits for a claim in one, and must not keep the claim's owner from its key in the other.
 
 The ledger (ledger.py) checks meanwhile that each call takes effect once, and that the commits are serializable.
 """
@@ -30,7 +31,7 @@ from tests.sim.values import Violation
 __all__ = ["PROGRESS_MUTANTS", "ProgressSim"]
 
 ATTEMPTS_MAX = 10
-SCENES = ("stream", "stream", "stream", "stream", "moving", "hang", "chain")
+SCENES = ("stream", "stream", "stream", "locks", "moving", "hang", "chain")
 FAULTS = ("crash_leader", "crash_store", "cut_one", "cut_from_stores")
 PLAY_S = 60.0
 RETRY_S = 0.6
@@ -73,9 +74,9 @@ class ProgressSim(LedgerSim):
 
         async def long_run(entry: Entry) -> None:
             async def function(txn: Any) -> None:
+                self._has_priority |= bool(txn.scope.rank)
                 attempt = writer._attempt(entry, written())
                 attempt.seen = await read(txn)
-                self._has_priority |= bool(txn.scope.rank)
                 await asyncio.sleep(self.work_s)
                 txn.put_many(attempt.writes)
 
@@ -163,7 +164,6 @@ class ProgressSim(LedgerSim):
 
         async def read(txn: Any) -> dict[bytes, bytes | None]:
             if txn.scope.rank:
-                self._has_priority = True
                 await asyncio.Event().wait()
             return await _get([key], txn)
 
@@ -196,6 +196,30 @@ class ProgressSim(LedgerSim):
         await self._until(self._start(lambda writer: self._put(writer, key)).done)
         if (waited_s := self.loop.time() - began_s) > 3 * RETRY_S:
             raise Violation(f"a write has waited {waited_s:.1f} s for calls that follow each other")
+
+    async def _locks(self) -> None:
+        free, claimed = CELLS[0], CELLS[-1]
+
+        async def put_both(writer: Writer) -> None:
+            async def put_many(entry: Entry) -> None:
+                await writer.db.put_many(writer._attempt(entry, [free, claimed]).writes)
+
+            await writer.call(put_many)
+
+        def written() -> list[bytes]:  # The claim lacks a key that no earlier attempt has written.
+            return [free] if self._has_priority else [claimed]
+
+        async def read(txn: Any) -> dict[bytes, bytes | None]:
+            return await _get([claimed], txn)
+
+        call = self._start(lambda writer: self._commit_long(writer, read, written))
+        self._start(lambda writer: self._keep_putting(writer, claimed, lambda: self._has_priority))
+        await self._until(lambda: self._has_priority)
+        began_s = self.loop.time()
+        both = self._start(put_both)
+        await self._until(lambda: call.done() and both.done())
+        if (waited_s := self.loop.time() - began_s) > HOLD_S:
+            raise Violation(f"a write has waited {waited_s:.1f} s for a long call that waits for its lock")
 
 
 def _waits_for_all(take: Any) -> Any:
