@@ -33,6 +33,7 @@ __all__ = ["PROGRESS_MUTANTS", "ProgressSim"]
 ATTEMPTS_MAX = 10
 SCENES = ("stream", "stream", "stream", "locks", "moving", "hang", "chain")
 FAULTS = ("crash_leader", "crash_store", "cut_one", "cut_from_stores")
+CHAINED_CALLERS = 8
 PLAY_S = 60.0
 RETRY_S = 0.6
 """A refused write is repeated within this time."""
@@ -189,13 +190,17 @@ class ProgressSim(LedgerSim):
             while True:
                 await self._run_long(writer, lambda txn: _get([key], txn), lambda: [key])
 
-        for _ in range(6):
+        def commits() -> int:
+            return sum(entry.kind == "long_run" and entry.ended == "returned" for entry in self.ledger.entries)
+
+        for _ in range(CHAINED_CALLERS):
             self._start(long_calls)
         await self._until(lambda: self._has_priority)
-        began_s = self.loop.time()
+        before = commits()
         await self._until(self._start(lambda writer: self._put(writer, key)).done)
-        if (waited_s := self.loop.time() - began_s) > 3 * RETRY_S:
-            raise Violation(f"a write has waited {waited_s:.1f} s for calls that follow each other")
+        # It may wait for one call of each caller, and for those that commit during its own last pause.
+        if (calls := commits() - before) > CHAINED_CALLERS + RETRY_S / self.work_s:
+            raise Violation(f"a write has waited for {calls} calls that follow each other")
 
     async def _locks(self) -> None:
         free, claimed = CELLS[0], CELLS[-1]
