@@ -1,7 +1,7 @@
 """Measure how a queue scales with its workers and with its age: `python -m bench.cluster.queues [workers] [head]`.
 
 workers  Processes empty the queue of docs/guide/recipes.md, and that of examples/shop, on three stores. Relays delay
-         each direction between all hosts by 2 ms. Every worker watches its queue, and all orders are for one item.
+         each direction between all hosts by 2 ms. The shop's workers watch its queue, and all orders are for one item.
 head     One store has a queue that a watcher and a snapshot keep from being swept. The cell is the store's processor
          time for one look at the head, from either end.
 """
@@ -17,9 +17,11 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from threading import Barrier
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -32,10 +34,8 @@ from nokv.local.first_start import first_start
 
 DELAY_S = 0.002
 WORKERS = (1, 6)
-JOBS_PER_S_MAX = 400
+JOBS_PER_S_MAX = 300
 """The queue is filled for this rate, so that it never runs out."""
-START_S = 4.0
-"""The time in which the workers start and connect."""
 RECIPES = Path(__file__).parents[2] / "docs/guide/recipes.md"
 BATCH = 1_000
 LOOKS = 200
@@ -96,16 +96,16 @@ class Service:
 QUEUES: dict[str, type[Recipe | Service]] = {"recipe": Recipe, "shop": Service}
 
 
-def work(address: str, name: str, begins_s: float, seconds: float, _worker: int) -> tuple[int, int]:
-    """Do jobs during this period of Unix time. Return their number, and that of the attempts."""
+def work(address: str, name: str, ready: Barrier, seconds: float, _worker: int) -> tuple[int, int]:
+    """Do jobs for this long, once all workers are ready. Return their number, and that of the attempts."""
     with nokv.connect(address, timeout_s=30) as db:
         counting, jobs = Counting(db), 0
         queue = QUEUES[name](counting)
-        with queue.queue.watch():
+        with queue.queue.watch() if isinstance(queue, Service) else nullcontext():
             queue.do_one()
-            time.sleep(max(begins_s - time.time(), 0))
-            counting.attempts = 0
-            while time.time() < begins_s + seconds:
+            ready.wait(timeout=60)
+            counting.attempts, ends_s = 0, time.monotonic() + seconds
+            while time.monotonic() < ends_s:
                 queue.do_one()
                 jobs += 1
         return jobs, counting.attempts
@@ -113,16 +113,18 @@ def work(address: str, name: str, begins_s: float, seconds: float, _worker: int)
 
 def print_workers(directory: Path, seconds: float) -> None:
     print("| queue | workers | jobs per second | times one worker | attempts for each job |\n|---|--:|--:|--:|--:|")
+    processes = multiprocessing.get_context("spawn")
     with (
         two_regions(directory, delayed=True, delay_s=DELAY_S) as address,
         nokv.connect(address, timeout_s=30) as db,
-        ProcessPoolExecutor(max(WORKERS), multiprocessing.get_context("spawn")) as pool,
+        ProcessPoolExecutor(max(WORKERS), processes) as pool,
+        processes.Manager() as manager,
     ):
         for name, kind in QUEUES.items():
             kind(db).fill(int(JOBS_PER_S_MAX * seconds * len(WORKERS)))
             done = []
             for workers in WORKERS:
-                results = pool.map(partial(work, address, name, time.time() + START_S, seconds), range(workers))
+                results = pool.map(partial(work, address, name, manager.Barrier(workers), seconds), range(workers))
                 jobs, attempts = map(sum, zip(*results, strict=True))
                 done.append(jobs)
                 print(f"| {name} | {workers} | {jobs / seconds:.0f} | {jobs / done[0]:.1f} | {attempts / jobs:.2f} |")
