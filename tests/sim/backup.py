@@ -136,6 +136,7 @@ class BackupSim:
     def __init__(self, seed):
         self.seed, self.rng = seed, random.Random(seed)
         self.bucket, self.faults = MemoryBucket(), Counter()
+        self.returned_to = Counter()  # as `State.left_behind`, for a restored machine that has lost all its own writes
         self.is_write_once = self.rng.random() < 0.3
         self.lost_answers = self.rng.choice([0, 0, 0.02, 0.1])
         self.keep_s = self.rng.choice([0, 8, 3600])
@@ -216,7 +217,9 @@ class BackupSim:
             with open(path, "r+b" if path.exists() else "wb") as file:
                 file.write(data)
                 file.truncate()
-        machine.is_unproven |= machine.state != state
+        if machine.state != state:
+            machine.is_unproven = True
+            self.returned_to[state] = max(self.returned_to[state], machine.left_behind)
         machine.lost_ms = machine.clock.monotonic_ns() // 10**6
         while machine.state != state:
             self.states[machine.state].is_lost = True
@@ -344,8 +347,9 @@ class BackupSim:
     def check_newest(self, path=None):
         if (state := self.restored(path)) is not None:
             included = set(self.ancestors(state))
+            left_behind = max(self.states[state].left_behind, self.returned_to[state])
             for other in self.stored - included:
-                if other >= self.states[state].left_behind and not self.states[other].is_lost:
+                if other >= left_behind and not self.states[other].is_lost:
                     raise Violation(f"a restore gives state {state}, which lacks the stored write {other}")
         elif self.stored and len(self.machines) == 1:
             raise Violation("a restore refuses, although only one database has ever been followed")
@@ -362,7 +366,7 @@ class BackupSim:
         times = [ms for machine in self.machines for _, ms, _ in machine.seen]
         for at_ms in [*self.rng.sample(times, 2), self.rng.randrange(min(times), max(times) + 1)]:
             self.check_time(at_ms)
-        known = read_catalog(self.bucket).known
+        known = {backup.id: backup for backup in read_catalog(self.bucket).backups}
         for machine in self.machines:
             if machine.db is not None and machine.last_base in known:
                 state = self.restored(history=known[machine.last_base].history_id)

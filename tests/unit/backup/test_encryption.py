@@ -202,16 +202,10 @@ def test_what_release_0_8_0_does_with_the_new_repositories(folder, monkeypatch):
         return subprocess.run([program, "backup", *words], capture_output=True, text=True, check=False).returncode
 
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    with nokv.open("data", read_only=True) as db:
-        base = content(db)
-    follow_some_writes("plain")
-    assert old("verify", "plain") == old("restore", "plain", "--workdir", "old") == 0
-    with nokv.open("old") as db:
-        assert content(db) == base
-    # Its prune leaves the changes of a removed base, and ours removes them afterwards.
-    assert old("create", "plain", "--db", "data", "--full") == old("prune", "plain", "--keep-last", "1") == 0
-    ok("backup", "prune", "plain", "--keep-last", 1)
-    assert len(list(folder.glob("plain/*"))) == 1
+    # It cannot tell histories apart, so it must neither choose nor remove a backup that has one.
+    expected = follow_some_writes("plain")
+    assert old("restore", "plain", "--workdir", "old") == old("prune", "plain", "--keep-last", "1") == 6
+    assert restored("plain") == expected
 
     own_aws_settings(monkeypatch, folder)
     with stand_in() as bucket:
