@@ -41,7 +41,7 @@ RESTORE_SITE = Hint(
     "cluster restore REPOSITORY --db source",
     needs=Needs.NOTHING,
     condition=health.RESTORE.condition,
-    note="restores a backup, after `nokv cluster reset` of the site and of each machine",
+    note="restores a backup; first run `cluster reset` for the site and on each machine",
 )
 REPLACE_MACHINE = Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=health.IF_LOST)
 
@@ -50,6 +50,8 @@ _IN_A_SITE = {
     health.NEW_META_ROOT.words: Hint(
         "cluster add SITE --host HOST", needs=Needs.NOTHING, note="for a machine whose meta-root is missing"
     ),
+    health.FIRST_STORE.words: START_MACHINE,
+    health.FIND_STORES.words: RECOVER_MACHINE,
     health.RECOVER_ROOT.words: RECOVER_MACHINE,
     health.REBUILD_ROOT.words: RECOVER_MACHINE,
     health.RECOVER_REGIONS.words: RECOVER_MACHINE,

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from nokv.cluster.control import CatchUpProgress, Reach
 
 __all__ = [
+    "FIND_STORES",
+    "FIRST_STORE",
     "IF_LOST",
     "NEW_META_ROOT",
     "NEW_STORE",
@@ -129,6 +131,8 @@ RESTORE = Hint(
     condition="if every disk with the data is lost",
     note="`nokv migrate run` makes a new cluster of it",
 )
+FIRST_STORE = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
+FIND_STORES = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
 NEW_META_ROOT = Hint("root member add ID=HOST:PORT", note="prints the command that starts it")
 _READVERTISE = Hint(
     "coordinator --advertise-addr HOST:PORT ...",
@@ -434,9 +438,7 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
         text = (
             "the coordinators know no store, so no key can be read: none has joined, or the meta-root has lost its log"
         )
-        start = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
-        recover = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
-        yield Finding(Severity.WARNS, text, [start, recover, RESTORE])
+        yield Finding(Severity.WARNS, text, [FIRST_STORE, FIND_STORES, RESTORE])
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms)
     for store in members:

@@ -7,14 +7,14 @@ from typing import Any
 from nokv.admin.maintenance import health
 from nokv.admin.maintenance.recovery import Recovery
 from nokv.cluster.metaroot import recovery
-from nokv.cluster.metaroot.events import RootJoined, RootLeft
+from nokv.cluster.metaroot.events import RootLeft
 from nokv.local import changes
 from tests.sim.control.mutants import Patch
 
 __all__ = ["SITE_MUTANTS"]
 
 
-def _switched_off_early(empty_store: Any) -> Any:
+def _switched_off_early(_empty_store: Any) -> Any:
     """Report that a machine has left as soon as its departure is recorded, before its replicas have been copied."""
 
     async def only_begin(admin: Any, _site: Any, node: Any) -> None:
@@ -30,13 +30,14 @@ async def _returns(*_: Any) -> None:
 def _lost_roots_removed(members: Any) -> Any:
     """Let a recovery remove the other meta-roots, instead of inviting them."""
 
-    def remove(own: Any, others: Any, _generation: int) -> list[Any]:
-        return [RootJoined(own), *(RootLeft(node_id) for node_id in others if node_id != own.node_id)]
+    def remove(*arguments: Any) -> list[Any]:
+        own, *invitations = members(*arguments)
+        return [own, *invitations, *(RootLeft(event.root.node_id) for event in invitations)]
 
     return remove
 
 
-def _directory_forgotten(carry_out: Any) -> Any:
+def _directory_forgotten(_missing: Any) -> Any:
     """Let a recovery take its store's data for missing, and so recreate the regions empty."""
     return lambda _recovery, region: [(region.start_key, region.end_key)]
 

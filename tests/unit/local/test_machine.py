@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from nokv.admin.maintenance.conversion import convert_without
-from nokv.admin.maintenance.health import IF_LOST, NEW_STORE, START_IT
+from nokv.admin.maintenance.health import FIND_STORES, FIRST_STORE, IF_LOST, NEW_STORE, START_IT
 from nokv.api.hints import Hint
 from nokv.client.address import locate
 from nokv.errors import PreconditionFailed, UsageError
@@ -168,18 +168,20 @@ def test_the_first_machine_is_updated_when_regions_get_more_replicas() -> None:
 
 def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     ok(*INIT)
-    advice = {"next": [Hint("serve ...", note=START_IT), Hint("store replace 3", condition=IF_LOST), NEW_STORE]}
+    start = Hint("serve --store-id 3 ...", note=START_IT)
+    hints = [start, Hint("store replace 3", condition=IF_LOST), NEW_STORE, FIRST_STORE, FIND_STORES]
+    advice = {"next": hints, "meta_roots": [], "stores": []}
     monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
-    assert [command.split()[2] for command in commands] == ["up", "replace", "add"]
+    assert [command.split()[2] for command in commands] == ["up", "replace", "add", "recover"]
 
 
 def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     ok(*INIT)
     local = LocalCluster.load("site/admin")
-    local.records += [ProcessRecord(f"store-{number}", "store", number, "", "", "", "") for number in (1, 3)]
+    local.records += [ProcessRecord(f"store-{number}", "store", number, "127.0.0.1:9", "", "", "") for number in (1, 3)]
     monkeypatch.setattr(ProcessRecord, "state", property(lambda record: "dead" if record.id == 3 else "running"))
-    advice = {"next": [convert_without(["store-3"]), Hint("regions")]}
+    advice = {"next": [convert_without(["store-3"]), Hint("regions")], "meta_roots": [], "stores": []}
     monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(local)["next"]
     assert [command.words[:2] for command in commands] == [("cluster", "start"), ("upgrade", "enable")]
