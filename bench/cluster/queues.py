@@ -138,7 +138,8 @@ def print_head(directory: Path, jobs: int) -> None:
         with nokv.connect(cluster.coordinator_addresses, timeout_s=120) as db:
             print(f"| end | ms after {BATCH:,} jobs | ms after {jobs:,} jobs | ratio |\n|---|--:|--:|--:|")
             for end in ("first", "last"):
-                few, many = _looks_ms(db.family(end, create=True), store.pid, jobs, reverse=end == "last")
+                with db.snapshot():
+                    few, many = _looks_ms(db.family(end, create=True), store.pid, jobs, reverse=end == "last")
                 print(f"| {end} | {few:.3f} | {many:.3f} | {many / few:.2f} |")
     finally:
         cluster.stop_all()
@@ -156,7 +157,7 @@ def _looks_ms(queue: Any, pid: int, jobs: int, *, reverse: bool) -> tuple[float,
 
     costs = []
     queue.put(head, b"")
-    with queue.snapshot(), queue.watch(prefix=b"job:") as changes:
+    with queue.watch(prefix=b"job:") as changes:
         for first in range(0, jobs, BATCH):
             numbers = range(first, first + BATCH)
             keys = [b"job:%09d" % (jobs - number if reverse else number) for number in numbers]
