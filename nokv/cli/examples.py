@@ -42,7 +42,7 @@ EXAMPLES = {
     "repair:repair": ["repair --db data"],
     "check_history:check_history": ["check-history history.jsonl --model register"],
     "transfer:import_": ["import people.csv --db data", "import cars.json --key-column Name --number-rows --db data"],
-    "transfer:export": ["export people.csv --db data"],
+    "export:export": ["export people.csv --db data"],
     "backup:digest": ["digest --db c"],
     "backup:create": ["backup create backups --db data"],
     "backup_follow:follow": ["backup follow s3://bucket/shop --db data --keep 7d --key-file shop.key"],

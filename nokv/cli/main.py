@@ -174,7 +174,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Move data": {
         "import": (".data.transfer:import_", "Load JSON Lines, CSV, LevelDB or RocksDB."),
-        "export": (".data.transfer:export", "Write keys and values as JSON Lines or CSV."),
+        "export": (".data.export:export", "Write keys and values as JSON Lines or CSV."),
         "copy": (".data.copy:copy", "Copy between directories, clusters, etcd and TiKV."),
         "backup": (".data.backup:backup", "Create, verify, restore and prune backups."),
         "digest": (".data.backup:digest", "Print a checksum of all data, to compare two copies."),

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
 from typing import Any, BinaryIO
 
-from nokv._ext.text.pages import all_utf8, join_cells, paged
+from nokv._ext.text.pages import all_utf8, join_cells, page_bytes
 from nokv.api.types import Row
 from nokv.backup.transfer.bulk import pages_of
 from nokv.backup.transfer.reading import COLUMNS
@@ -44,20 +46,45 @@ def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool]
     schema = pyarrow.schema(zip(COLUMNS, kinds, strict=False))
     count = 0
     with pyarrow.parquet.ParquetWriter(stream, schema, compression="zstd", write_page_checksum=True) as writer:
-        for group in paged(rows, GROUP_ROWS_MAX, GROUP_BYTES):
-            columns = [_array(group, at, kinds[at]) for at in (0, 1)]
+        columns: list[list[Any]] = [[] for _ in kinds]  # the arrays of the current group, one for each page
+
+        def write_group() -> None:
+            arrays = list(map(pyarrow.concat_arrays, columns))
+            for column in columns:
+                column.clear()
+            writer.write_table(pyarrow.Table.from_arrays(arrays, schema=schema))
+
+        for page, ends_group in _cut_into_groups(pages_of(rows)):
+            for at in (0, 1):
+                columns[at].append(_array(page, at, kinds[at]))
             if expiring:
-                columns.append(pyarrow.array([expiry for _, _, expiry in group], kinds[2]))
+                columns[2].append(pyarrow.array([expiry for _, _, expiry in page], kinds[2]))
             else:
-                refuse_expiries(group)
-            count += len(group)
-            group.clear()  # The arrays have the cells now.
-            writer.write_table(pyarrow.Table.from_arrays(columns, schema=schema))
+                refuse_expiries(page)
+            count += len(page)
+            if ends_group:
+                write_group()
+        if columns[0]:
+            write_group()
     return count
 
 
-def _array(group: list[Row], column: int, kind: Any) -> Any:
+def _cut_into_groups(pages: Iterable[list[Row]]) -> Iterator[tuple[list[Row], bool]]:
+    """Yield the pages, cut where a row group ends, and with each whether it is the last one of a full group."""
+    rows_left, bytes_left = GROUP_ROWS_MAX, GROUP_BYTES
+    for page in pages:
+        while (size := page_bytes(page)) >= bytes_left or len(page) >= rows_left:
+            sizes = list(accumulate(len(key) + len(value) for key, value, _ in page))
+            end = min(bisect_left(sizes, bytes_left) + 1, rows_left)
+            yield page[:end], True
+            page, rows_left, bytes_left = page[end:], GROUP_ROWS_MAX, GROUP_BYTES
+        if page:
+            yield page, False
+            rows_left, bytes_left = rows_left - len(page), bytes_left - size
+
+
+def _array(page: list[Row], column: int, kind: Any) -> Any:
     """Return the keys or the values as an array. `pyarrow.array` is slower, and imports pandas if it is installed."""
-    if kind == pyarrow.string() and not all_utf8(group, column):  # The data has changed since `text_columns`.
+    if kind == pyarrow.string() and not all_utf8(page, column):  # The data has changed since `text_columns`.
         raise PreconditionFailed("a row that is not text was written during the export", hint="run it again")
-    return pyarrow.Array.from_buffers(kind, len(group), [None, *map(pyarrow.py_buffer, join_cells(group, column))])
+    return pyarrow.Array.from_buffers(kind, len(page), [None, *map(pyarrow.py_buffer, join_cells(page, column))])

@@ -14,8 +14,6 @@ from typing import TextIO
 
 from nokv.api.types import Row
 from nokv.backup.transfer.cells import CellEncoder
-from nokv.backup.transfer.csv_rows import csv_batches
-from nokv.backup.transfer.json_rows import array_batches, json_batches
 from nokv.backup.transfer.reading import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
@@ -33,6 +31,7 @@ __all__ = [
     "ENDINGS",
     "FORMATS",
     "KINDS",
+    "KIND_NAMES",
     "SKIPPED",
     "CellEncoder",
     "Layout",
@@ -46,6 +45,7 @@ __all__ = [
 
 FORMATS = ("jsonl", "csv")
 KINDS = (*FORMATS, "tsv", "json")
+KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
 _KIND_BY_ENDING = {".csv": "csv", ".tsv": "tsv", ".tab": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
 ENDINGS = tuple(_KIND_BY_ENDING)
 _NO_OPTIONS = Layout()
@@ -77,10 +77,15 @@ def read_batches(stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTI
 
     No row of a batch is yielded if one of them is bad.
     """
+    # The readers compile many patterns, so each is imported only when it is needed.
     if kind in ("jsonl", "json"):
+        from nokv.backup.transfer.json_rows import array_batches, json_batches
+
         read = json_batches if kind == "jsonl" else array_batches
         for _ in range(layout.skip):
             while is_cut(stream.readline(LONG_LINE_CHARACTERS)):  # A long line is skipped in pieces.
                 continue
         return read(stream, name, layout.keys(), layout.skip, drop_fields=layout.drop_fields)
+    from nokv.backup.transfer.csv_rows import csv_batches
+
     return csv_batches(stream, kind, name, layout)

@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
-from nokv.cli.commands.data.transfer import FORMATS, read_rows, write_rows
+from nokv.backup.transfer.rows import FORMATS, read_rows, write_rows
 from nokv.cli.main import run
 from nokv.errors import UsageError
 
@@ -104,7 +104,7 @@ def test_an_interrupted_export_leaves_what_was_there(tmp_path: Path, monkeypatch
     def interrupted(*_: object, **__: object) -> object:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("nokv.cli.commands.data.transfer.write_rows", interrupted)
+    monkeypatch.setattr("nokv.cli.commands.data.export.write_rows", interrupted)
     assert run(["export", str(file), "--workdir", str(tmp_path / "db"), "--force"]) == 130
     assert file.read_text() == "precious\n"
 

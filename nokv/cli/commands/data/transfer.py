@@ -1,6 +1,6 @@
-"""`nokv import | export`: move keys and values between files and a directory or a cluster.
+"""`nokv import`: store the rows of a file in a directory or a cluster.
 
-The formats and the file handling are in `nokv.backup.transfer`. Export writes exactly what import reads back.
+The formats and the file handling are in `nokv.backup.transfer`.
 
 An import checks its options and its source first, so that a mistake creates no directory. A reader for the format
 then yields batches of rows. Only the whole file shows whether a key is repeated, so all rows are checked before
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import click
 
@@ -32,7 +32,7 @@ from nokv.api.literal import format_literal
 from nokv.backup.opening import require_readable
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
 from nokv.backup.transfer.bulk import BulkRows, pages_of
-from nokv.backup.transfer.destination import check_format, promised_format, writing
+from nokv.backup.transfer.destination import promised_format
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
 from nokv.backup.transfer.foreign import foreign_kind, open_foreign
 from nokv.backup.transfer.odd_rows import OddRows
@@ -48,41 +48,32 @@ from nokv.backup.transfer.repeats import RepeatedKeys
 from nokv.backup.transfer.rows import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
-    FORMATS,
+    KIND_NAMES,
     SKIPPED,
-    CellEncoder,
     Layout,
     Row,
     kind_of,
     read_batches,
-    read_rows,
-    write_rows,
 )
 from nokv.backup.transfer.spool import Spool
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
-from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
-from nokv.cli.selection import select
 from nokv.cli.streams import is_input_a_script
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
-from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key
-from nokv.engine.directory.privacy import is_private
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
     from nokv.api import Reader
 
-__all__ = ["FORMATS", "export", "import_", "read_rows", "reading", "write_rows"]
+__all__ = ["import_", "reading"]
 
-KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
 SKIPPED_FILES_SHOWN = 5
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
 
 
-# -- import -----------------------------------------------------------------------------------------------------------
 def _encoding(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
     """Check --encoding, and return Python's name for it."""
     if value is None:
@@ -647,115 +638,3 @@ def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]]) 
     with _noting(loader.so_far):
         loader.store(map(without_expiry, pages_of(pairs)), _Extent())
     return loader.rows
-
-
-# -- export -----------------------------------------------------------------------------------------------------------
-@click.command()
-@click.argument("file", type=click.Path(allow_dash=True))
-@target_options
-@click.option("--prefix", help="Export only keys that start with this prefix.")
-@click.option("--start", help="Start at this key.")
-@click.option("--end", help="Stop before this key.")
-@click.option("--force", is_flag=True, help="Overwrite FILE even if it is not empty.")
-@click.option(
-    "--format",
-    "kind",
-    type=click.Choice(list(KIND_NAMES)),
-    help="File format.  [default: detected from the extension, or else jsonl]",
-)
-@click.option("--bom", is_flag=True, help="Start with a byte-order mark, so that Excel recognizes UTF-8.")
-@click.option(
-    "--verbatim",
-    is_flag=True,
-    help="Write the text of every CSV cell as it is stored. A spreadsheet may then evaluate it as a formula.",
-)
-@typed_option
-@timeout_option
-def export(
-    file: str,
-    target: Target,
-    prefix: str | None,
-    start: str | None,
-    end: str | None,
-    force: bool,
-    kind: str | None,
-    bom: bool,
-    verbatim: bool,
-    timeout_s: float,
-) -> None:
-    """Write keys and values in key order to FILE (- for standard output), as JSON, CSV or Parquet.
-
-    A name that ends in .gz is compressed, and one that stands for another format, such as .xlsx or .zip, is refused.
-    `nokv import` reads the file back byte for byte. A CSV cell that a spreadsheet would evaluate as a formula is
-    prefixed with text: or written as b64:..., and a warning counts such cells. For programs other than spreadsheets,
-    use --verbatim, and import such a file with --verbatim too.
-
-    A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
-    device is written to directly.
-
-    A file holds one column family. If named families have keys to export, --family must choose one, or "plain".
-    """
-    # 1. Turn --prefix, --start and --end into bytes. The stored keys decide whether a word is text or a typed key.
-    bounds: dict[str, bytes] = {}
-    if (prefix, start, end) != (None, None, None):
-        with select(target, write=False, timeout_s=timeout_s) as selection:
-            bounds = selection.bounds(prefix, start, end)
-
-    # 2. Choose the format, and refuse a file name that promises one that cannot be written.
-    hint = "name it .parquet, or .jsonl, .json, .csv or .tsv, each also with .gz; - writes to standard output"
-    name = file.lower().removesuffix(".gz")
-    kind = kind or ("parquet" if promised_format(name) == "Parquet" else kind_of(file))
-    text_formats = [title for title in KIND_NAMES.values() if title != "Parquet"]
-    check_format(file, ["Parquet"] if kind == "parquet" else ["gzip", *text_formats], hint=hint)
-    if promised_format(name) not in (None, KIND_NAMES[kind]):
-        _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
-    if kind == "parquet":  # A missing extra is reported before the file is created.
-        from nokv.backup.transfer.parquet_writing import text_columns, write_parquet
-
-    # 3. Write the rows.
-    encoder = CellEncoder(verbatim=verbatim)
-    with open_target(target, write=False, timeout_s=timeout_s) as db:
-        if target.family is None:
-            _refuse_other_families(db, bounds)
-        private = target.workdir is None or is_private(target.workdir)
-        with writing(file, private=private, force=force) as stream, ProgressLine() as line:
-            shows_progress = line.shown and not stream.isatty()
-            total = db.estimate_bytes(**bounds) if shows_progress else 0
-
-            def read(label: str) -> Iterator[Row]:
-                return line.follow(label, db.rows(**bounds), total) if shows_progress else db.rows(**bounds)
-
-            if kind == "parquet":
-                if bom or stream.isatty():
-                    raise UsageError("Parquet is not text", hint="write it to a file or a pipe, without --bom")
-                # The schema comes before the rows, so a first pass finds out which columns hold only text.
-                text = text_columns(read("examined"))
-                expiring = db.expiring(**bounds)
-                rows = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
-            else:
-                stream.write("\ufeff" if bom else "")
-                expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # The header needs a column for that.
-                rows = write_rows(
-                    read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
-                )
-
-    # 4. Report the result, and the cells that were not written as they are stored.
-    note(f"{rows} rows exported")
-    if encoder.escaped:
-        _warn(
-            f"wrote {counted(encoder.escaped, 'cell')} as text:... or b64:..., which a spreadsheet or an import could "
-            "otherwise misread; --verbatim writes text as it is"
-        )
-    if encoder.binary:
-        caveat = ", which a verbatim import does not decode" if verbatim else ""
-        _warn(f"wrote {counted(encoder.binary, 'cell')} of binary data as b64:...{caveat}")
-
-
-def _refuse_other_families(db: BulkRows, bounds: dict[str, bytes]) -> None:
-    """Raise UsageError if a named family has keys within `bounds`, which an export of the plain one would lack."""
-    filled = [name for name in db.families() if db.family(name).has_keys(**bounds)]
-    if filled:
-        raise UsageError(
-            f"nothing was exported, because a file holds one family, and these have keys too: {', '.join(filled)}",
-            hint=f"export each with --family NAME, and the default one with --family {PLAIN_NAME}; a backup holds all",
-        )
