@@ -85,6 +85,7 @@ class RepeatedKeys:
         """Find the repeats that are far apart in the input."""
         if self._runs and self._recent:
             self._spill()
+        self._recent, self._in_order = set(), []  # Storing the rows needs the memory next.
         spans = sorted((run.first, run.last) for run in self._runs)
         if any(last >= next_first for (_, last), (next_first, _) in pairwise(spans)):  # otherwise the input was sorted
             for _ in self._distinct(self._runs):  # The merge counts the repeats.
