@@ -75,6 +75,7 @@ from tests.fuzz import (
     redis_parsers,
     references,
 )
+from tests.fuzz.imported_rows import imported_csv, imported_json
 from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.sites import site_members, sites
@@ -613,4 +614,6 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "site": sites,
     "site_members": site_members,
     "typed_key": typed_keys,
+    "imported_csv": imported_csv,
+    "imported_json": imported_json,
 }  # fmt: skip

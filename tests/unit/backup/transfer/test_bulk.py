@@ -153,3 +153,16 @@ def test_a_promoted_directory_is_read_until_it_is_served_and_never_written(tmp_p
 def test_the_last_row_of_a_key_wins_over_an_earlier_one_that_expires(bulk: BulkRows) -> None:
     bulk.put_many([(b"a", b"old", 1 << 45), (b"a", b"new", None)])
     assert list(bulk.rows()) == [(b"a", b"new", None)]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_rows_survive_the_release_of_the_mapped_tables(tmp_path: Path, monkeypatch, shared: bool) -> None:
+    monkeypatch.setattr("nokv.backup.transfer.directory.MAPPED_BYTES_MAX", 1)
+    stored = [(b"k%04d" % n, b"v" * 50, None) for n in range(PAGE_ROWS + 5)]
+    with DirectoryRows(db := nokv.open(tmp_path / "db", shared=shared)) as bulk:
+        bulk.put_many(stored[:-1])
+        db.flush()
+        bulk.put_many(stored[-1:])
+        assert list(bulk.rows()) == stored
+        with DirectoryRows(nokv.open(tmp_path / "db", read_only=True)) as reader:
+            assert list(reader.rows()) == stored
