@@ -78,7 +78,7 @@ class _WatchedInput(io.FileIO):
         super().__init__(sys.stdin.fileno(), closefd=False)
         self._arrived = arrived
 
-    def readinto(self, buffer: WriteableBuffer, /) -> int | None:  # type: ignore[override]
+    def readinto(self, buffer: WriteableBuffer, /) -> int | None:
         size = super().readinto(buffer)
         self._arrived()
         return size
