@@ -51,8 +51,8 @@ def job(tmp_path: Path, source: Path) -> Iterator[Served]:
     found = MigrationRun(tmp_path / "data", tmp_path / "cluster", summary, MigrationGoal())
     load(source, found.workdir, ledger)
     try:
-        with entered(found.serving(connect_admin())) as run:
-            yield found, ledger, run
+        with entered(found.serving(connect_admin())) as finish:
+            yield found, ledger, finish
     finally:
         if found.cluster is not None:
             found.cluster.stop_all()
@@ -69,23 +69,23 @@ def names(job: MigrationRun) -> list[str]:
 
 @pytest.mark.long(ci=True)
 def test_no_acknowledged_write_is_lost_whoever_dies(job: Served) -> None:
-    migration, ledger, run = job
+    migration, ledger, finish = job
     writer = Writer(migration.running.coordinator_addresses, ledger, sorted(ledger.expected))
     writer.start()
     try:
         writer.wait_for(5, 60.0)
-        run(migration.expand())
+        finish(migration.expand())
         for name in names(migration):
             migration.running.kill(name)
             writer.wait_for(10, 60.0)
             migration.running.start(name)
             writer.wait_for(5, 60.0)
-        run(migration.transfer(3))
+        finish(migration.transfer(3))
         writer.wait_for(10, 60.0)
     finally:
         writer.halt()
     writer.stop()
-    run(migration.verify())
+    finish(migration.verify())
     assert len(migration.summary.facts["digests"]) == 3
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
@@ -98,7 +98,7 @@ def test_no_acknowledged_write_is_lost_whoever_dies(job: Served) -> None:
 
 @pytest.mark.long(ci=True)
 def test_a_target_that_dies_during_import_costs_nothing(job: Served) -> None:
-    migration, ledger, run = job
+    migration, ledger, finish = job
     migration.running.kill("store-2")
     writer = Writer(migration.running.coordinator_addresses, ledger, [])
     writer.start()
@@ -107,21 +107,21 @@ def test_a_target_that_dies_during_import_costs_nothing(job: Served) -> None:
             # The store does not come back by itself.
             patch.setattr(migration, "wait_s", 2.0)
             patch.setattr(migration, "_cluster_admin", migration.admin.using(wait_s=2.0))
-            run(migration.expand())
+            finish(migration.expand())
         writer.wait_for(10, 30.0)  # the seed still accepts writes
         migration.running.start("store-2")
-        run(migration.expand())
+        finish(migration.expand())
     finally:
         writer.halt()
     writer.stop()
     assert len(migration.summary.facts["membership_after"]) == 3
-    run(migration.verify())
+    finish(migration.verify())
 
 
 @pytest.mark.long(ci=True)
 def test_membership_needs_no_coordinator(job: Served, capsys: pytest.CaptureFixture[str]) -> None:
     """Expand, remove and expand again while the coordinator is dead. The replicas must be equal in the end."""
-    migration, ledger, run = job
+    migration, ledger, finish = job
     migration.running.kill("coordinator-1")
     seed, second, third = (store.address for store in migration.running.role("store"))
     ok("migrate", "expand", "--addr", seed, "--target", f"2:201@{second}", "--target", f"3:301@{third}")
@@ -146,7 +146,7 @@ def test_membership_needs_no_coordinator(job: Served, capsys: pytest.CaptureFixt
     assert shown["cluster"]["leader_peer"] == 101
     assert shown["cluster"]["membership_size"] == 3
     migration.running.start("coordinator-1")
-    run(migration.verify())
+    finish(migration.verify())
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
         verify_entries(ledger, client.scan())
