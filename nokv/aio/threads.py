@@ -30,6 +30,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
@@ -84,7 +85,7 @@ class Host(InlineCalls):
         if self.closing is not None:
             raise Closed("the database is closed", hint="open it again with nokv.aio.open")
         pool = self.priority_pool if self._has_priority() else self.pool
-        future = pool.submit(copy_context().run, function, *args, **kwargs)
+        future = pool.submit(copy_context().run, partial(function, *args, **kwargs))
         if self.threads == 1:  # A single thread makes the calls of all tasks in their order.
             self._keep_ahead(future)
         return future
@@ -137,7 +138,7 @@ class Host(InlineCalls):
             await self._after_cancelled_writes(None)
         context = copy_context()
         context.run(REPEATABLE_SINCE.set, rank)
-        future = context.run(self.submit, function, *args, **kwargs)
+        future = context.run(lambda: self.submit(function, *args, **kwargs))
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:

@@ -170,7 +170,7 @@ class Attempts:
             self._losses = Losses(self._attempts_max, last.created_s, _family_of, has_priority=backend.has_priority)
 
         # Another write of a key that is only written also ends a commit here, so a claim includes those keys.
-        written = [(key, key + b"\0") for key in last.lost_writes]
+        written: list[Range] = [(key, key + b"\0") for key in last.lost_writes]
         read: list[Range] = list(written)  # Under snapshot isolation, only these keys conflict.
         if reads is not None:
             read = [(key, key + b"\0") for key in reads.values]

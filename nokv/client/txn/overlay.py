@@ -77,9 +77,9 @@ class OverlaidPages:
         passed = 0  # the rows since then
         left: Range | None = self._query.keys
         if not reverse:
-            left = self._beyond(own.hidden_around(first), left)
+            left = self._beyond(own.hidden_around(first), self._query.keys)
         elif (hidden := own.hidden_before(last)) is not None:
-            left = self._beyond(hidden, left)
+            left = self._beyond(hidden, self._query.keys)
 
         while left is not None and not self._is_closed:
             keys, left = left, None
