@@ -88,6 +88,7 @@ nav:
   - Internals:
       - docs/internals/architecture.md
       - docs/internals/engine_design.md
+      - docs/internals/engine_tuning.md
       - docs/internals/cache_design.md
       - docs/internals/control_plane.md
       - docs/internals/execution.md

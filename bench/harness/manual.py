@@ -73,21 +73,10 @@ def _means(table: str, *columns: str) -> list[Excerpt]:
 
 
 EXCERPTS = {
-    "real": Excerpt("real", columns=r"(?!both).*"),
-    "real-uncompressed": Excerpt("real", table="without compression"),
-    "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
     "cold": Excerpt("cold"),
     "shared": Excerpt("shared", r"(get|put|read and write.*) \| 16 ", r"(?!processes).*"),
     "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
-    "cluster": Excerpt(
-        "cluster",
-        r"promoted|1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
-        r"work|callers|per second|nokv / etcd",
-    ),
-    "beyond-memory-30m": Excerpt("beyond-memory-30m", r"small|cached", r"work|per second|p99, ms"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
-    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis|of Valkey"),
-    "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }
 HEADLINES = [
     Headlines(

@@ -1,4 +1,4 @@
-"""The examples of docs/guide/engine.md run in order, and docs/reference/engine.md has every option and its default."""
+"""The examples of docs/guide/engine.md run in order, and the manual has every option and its default."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ def _value(written: str) -> object:
 
 
 def test_every_option_is_listed_with_its_default() -> None:
-    section = (ROOT / "docs/reference/engine.md").read_text().split("\n## Options\n")[1].split("\n## ")[0]
+    pages = [(ROOT / name).read_text() for name in ("docs/reference/engine.md", "docs/internals/engine_tuning.md")]
+    sections = "\n".join(page.split("\n## Options\n")[1].split("\n## ")[0] for page in pages)
     listed: dict[str, object] = {}
-    for names, default in re.findall(r"^\| (`.+?`) \| ([^|]+) \|", section, re.MULTILINE):
+    for names, default in re.findall(r"^\| (`.+?`) \| ([^|]+) \|", sections, re.MULTILINE):
         listed |= dict.fromkeys(re.findall(r"\w+", names), _value(default))
     parameters = inspect.signature(nokv.open).parameters.values()
     expected = {each.name: each.default for each in parameters if each.default is not each.empty}
