@@ -95,6 +95,8 @@ nav:
       - docs/internals/store_diagnostics.md
       - docs/internals/transactions.md
       - docs/internals/raft.md
+      - docs/internals/server_design.md
+      - docs/internals/metrics.md
       - docs/internals/backup_histories.md
       - Formats:
           - docs/internals/formats/README.md

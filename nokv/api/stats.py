@@ -1,4 +1,4 @@
-"""The type of a directory's `db.stats()`. docs/reference/metrics.md describes each value. Pure."""
+"""The type of a directory's `db.stats()`. The manual's pages of metrics describe each value. Pure."""
 
 from typing import NotRequired, TypedDict
 

@@ -139,7 +139,7 @@ RULES: Mapping[str, Rule] = {
     "Root/Append": _PEER,
     "Root/Join": _PEER,
 }
-"""The rule for every call in the package nokv.v1. A test compares this with the table in docs/reference/servers.md."""
+"""The rule for every call in the package nokv.v1. A test compares this with docs/internals/server_design.md."""
 
 
 def rule_of(call: str) -> Rule:

@@ -1,4 +1,4 @@
-"""The type and meaning of every metric. Both `/metrics` and docs/reference/metrics.md are generated from this table.
+"""The type and meaning of every metric. Both `/metrics` and the manual's pages are generated from these tables.
 
 Pure: it does no IO. A name that ends with `*` stands for a family of names. The names follow the paths in
 `/debug/vars`, and `counter_name` gives the name under which a counter is exported.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-__all__ = ["COUNTER", "GAUGE", "HISTOGRAM", "SECTIONS", "counter_name", "describe", "reference"]
+__all__ = ["COUNTER", "GAUGE", "HISTOGRAM", "SECTIONS", "counter_name", "describe", "pages"]
 
 GAUGE, COUNTER, HISTOGRAM = "gauge", "counter", "histogram"
 
@@ -113,112 +113,34 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_raft_groups": (GAUGE, "Raft groups in this process."),
         "nokv_raft_groups_leading": (GAUGE, "Raft groups that this process leads."),
         "nokv_raft_groups_silenced": (COUNTER, "Raft groups that were stopped because their log was lost."),
-        "nokv_raft_groups_quiet": (GAUGE, "Idle Raft groups, which are not ticked."),
         "nokv_raft_leader_changes": (COUNTER, "New leaders that the groups of this process have seen."),
-        "nokv_raft_ticks": (COUNTER, "Ticks of the Raft clock."),
-        "nokv_raft_group_ticks": (COUNTER, "Ticks, summed over the groups that were awake."),
-        "nokv_raft_beats_sent": (COUNTER, "Heartbeats sent on behalf of idle groups."),
-        "nokv_raft_beats_received": (COUNTER, "Heartbeats received on behalf of idle groups."),
-        "nokv_raft_turns": (COUNTER, "Batches of Raft work."),
-        "nokv_raft_readies": (COUNTER, "Updates of single groups that those batches held."),
-        "nokv_raft_checked_reads": (COUNTER, "Reads that a leader had confirmed by a check shared with other groups."),
-        "nokv_raft_saves": (COUNTER, "Writes to the Raft log."),
-        "nokv_raft_syncs": (COUNTER, "Syncs of the Raft log."),
-        "nokv_raft_log_records": (COUNTER, "Records written to the Raft log."),
-        "nokv_raft_log_rewrites": (COUNTER, "Times that live entries were copied forward to free an old log segment."),
-        "nokv_raft_messages_received": (COUNTER, "Raft messages received."),
-        "nokv_raft_messages_rejected": (COUNTER, "Raft messages that no replica here could take."),
-        "nokv_raft_messages_unroutable": (COUNTER, "Raft messages for a peer whose process is not known."),
-        "nokv_raft_proposals_dropped": (COUNTER, "Proposals that Raft dropped, as when there is no leader."),
-        "nokv_raft_snapshots_sent": (COUNTER, "Raft snapshots that a peer accepted."),
         "nokv_raft_snapshots_failed": (COUNTER, "Raft snapshots that did not reach their peer."),
-        "nokv_raft_snapshots_installed": (COUNTER, "Raft snapshots installed here."),
     },
     "Connections between stores": {
-        "nokv_transport_dials": (COUNTER, "Attempts to open a Raft stream."),
-        "nokv_transport_dial_failures": (COUNTER, "Attempts to open a Raft stream that failed."),
-        "nokv_transport_sends": (COUNTER, "Attempts to send a batch of Raft messages."),
-        "nokv_transport_successes": (COUNTER, "Batches that were sent."),
-        "nokv_transport_failures": (COUNTER, "Failures to send a batch."),
-        "nokv_transport_retries": (COUNTER, "Repeated attempts to send a batch."),
-        "nokv_transport_retry_exhausted": (COUNTER, "Batches that were given up after the last attempt."),
-        "nokv_transport_sent_messages": (COUNTER, "Raft messages sent."),
         "nokv_transport_dropped_messages": (COUNTER, "Raft messages dropped unsent."),
-        "nokv_transport_blocked_messages": (COUNTER, "Raft messages for a peer that is blocked."),
-        "nokv_transport_received_batches": (COUNTER, "Batches of Raft messages received."),
-        "nokv_transport_received_messages": (COUNTER, "Raft messages in those batches."),
-        "nokv_transport_rejected_batches": (COUNTER, "Received batches that were refused."),
-        "nokv_transport_snapshots_*": (COUNTER, "Snapshot transfers with the outcome in the name."),
-        "nokv_transport_snapshot_bytes_received": (COUNTER, "Bytes of snapshot files that have arrived."),
-        "nokv_transport_queued_messages": (GAUGE, "Raft messages that wait to be sent."),
         "nokv_transport_queued_bytes": (GAUGE, "Bytes of Raft messages that wait to be sent."),
         "nokv_transport_watchdog_active": (GAUGE, "1 if some peer has failed as often in a row as the threshold."),
-        "nokv_transport_watchdog_consecutive": (GAUGE, "The most failures in a row of any peer."),
-        "nokv_transport_watchdog_threshold": (GAUGE, "Failures in a row after which a peer is reported."),
         "nokv_transport_peers_connected": (GAUGE, "1 if a Raft stream to the peer is open."),
-        "nokv_transport_peers_queued_messages": (GAUGE, "Raft messages that wait for the peer."),
-        "nokv_transport_peers_dropped_messages": (COUNTER, "Raft messages for the peer that were dropped."),
-        "nokv_transport_peers_consecutive_failures": (GAUGE, "Failures in a row to send to the peer."),
     },
     "The engine": {
-        "nokv_engine_entries_memtable": (GAUGE, "Entries in the memtables."),
-        "nokv_engine_entries_sequence": (GAUGE, "The sequence number of the last write."),
         "nokv_engine_entries_snapshots": (GAUGE, "Open snapshots."),
-        "nokv_engine_entries_families": (GAUGE, "Families in the directory."),
         "nokv_engine_write_puts": (COUNTER, "Keys written."),
         "nokv_engine_write_deletes": (COUNTER, "Keys deleted."),
-        "nokv_engine_write_range_deletes": (COUNTER, "Ranges deleted."),
-        "nokv_engine_write_batches": (COUNTER, "Write batches applied."),
         "nokv_engine_write_bytes": (COUNTER, "Bytes written by callers."),
         "nokv_engine_write_waits": (COUNTER, "Times that a writer had to wait for a flush or a compaction."),
-        "nokv_engine_write_pauses": (COUNTER, "Times that a writer was slowed down."),
         "nokv_engine_write_paused_ms": (COUNTER, "Time for which writers were slowed down."),
         "nokv_engine_write_read_only": (GAUGE, "1 if the engine refuses writes, as after a disk error."),
         "nokv_engine_read_gets": (COUNTER, "Point reads."),
         "nokv_engine_read_scans": (COUNTER, "Scans begun."),
-        "nokv_engine_flush_count": (COUNTER, "Memtables written to tables."),
-        "nokv_engine_flush_bytes": (COUNTER, "Bytes that flushes have written."),
-        "nokv_engine_flush_pending": (GAUGE, "Full memtables that wait for a flush."),
-        "nokv_engine_flush_memtable_bytes": (GAUGE, "Bytes used in the active memtable."),
-        "nokv_engine_flush_memtable_spare_bytes": (GAUGE, "Bytes prepared for the next memtable."),
-        "nokv_engine_flush_memtable_allocated_bytes": (GAUGE, "Bytes allocated by all memtables."),
-        "nokv_engine_wal_segments": (GAUGE, "Segments of the write-ahead log."),
-        "nokv_engine_wal_active_segment": (GAUGE, "The number of the segment that is being written."),
         "nokv_engine_wal_bytes": (GAUGE, "Size of the write-ahead log."),
-        "nokv_engine_wal_appended_records": (COUNTER, "Records appended to the write-ahead log."),
-        "nokv_engine_wal_appended_bytes": (COUNTER, "Bytes appended to the write-ahead log."),
-        "nokv_engine_wal_syncs": (COUNTER, "Syncs of the write-ahead log."),
-        "nokv_engine_wal_rotations": (COUNTER, "Times that a new segment was begun."),
-        "nokv_engine_wal_freed": (COUNTER, "Segments that were no longer needed."),
-        "nokv_engine_wal_recycled": (COUNTER, "Segments that were used again."),
-        "nokv_engine_wal_unsynced_records": (GAUGE, "Records that are not synced yet."),
-        "nokv_engine_compaction_count": (COUNTER, "Compactions finished."),
-        "nokv_engine_compaction_bytes_read": (COUNTER, "Bytes that compactions have read."),
         "nokv_engine_compaction_bytes_written": (COUNTER, "Bytes that compactions have written."),
-        "nokv_engine_compaction_entries_dropped": (COUNTER, "Obsolete entries that compactions have removed."),
-        "nokv_engine_compaction_entries_expired": (COUNTER, "Expired entries that compactions have removed."),
         "nokv_engine_cache_used_bytes": (GAUGE, "Bytes in the block cache."),
-        "nokv_engine_cache_capacity_bytes": (GAUGE, "Capacity of the block cache."),
         "nokv_engine_cache_hits": (COUNTER, "Reads that found their block in the cache."),
         "nokv_engine_cache_misses": (COUNTER, "Reads that did not find their block in the cache."),
-        "nokv_engine_cache_point_index_bytes": (GAUGE, "Size of the hash indexes in the tables."),
-        "nokv_engine_values_files": (GAUGE, "Files that hold large values."),
-        "nokv_engine_values_file_bytes": (GAUGE, "Size of the value files."),
         "nokv_engine_values_live_bytes": (GAUGE, "Bytes of value files that keys still refer to."),
         "nokv_engine_values_dead_bytes": (GAUGE, "Bytes of value files that no key refers to."),
-        "nokv_engine_values_written_bytes": (COUNTER, "Bytes written to value files."),
-        "nokv_engine_values_rewritten_bytes": (COUNTER, "Bytes copied out of value files that were mostly dead."),
-        "nokv_engine_values_removed_files": (COUNTER, "Value files removed."),
-        "nokv_engine_lsm_levels_files": (GAUGE, "Tables of the level."),
         "nokv_engine_lsm_levels_bytes": (GAUGE, "Size of the level."),
-        "nokv_engine_lsm_levels_entries": (GAUGE, "Entries of the level."),
         "nokv_engine_lsm_l0_files": (GAUGE, "Tables in level 0. Writers are slowed down when there are many."),
-        "nokv_engine_lsm_obsolete_files": (GAUGE, "Replaced files that are not removed yet."),
-        "nokv_engine_lsm_next_file_number": (GAUGE, "The number that the next file gets."),
-        "nokv_engine_lsm_log_number": (GAUGE, "The oldest log segment that recovery needs."),
-        "nokv_engine_lsm_last_sequence": (GAUGE, "The last sequence number that the manifest records."),
-        "nokv_engine_lsm_manifest_bytes": (GAUGE, "Size of the manifest."),
-        "nokv_engine_lsm_flushed_bytes_written": (COUNTER, "Bytes of flushed tables that were added to the tree."),
     },
     "The gRPC data server": {
         "nokv_grpc_calls": (GAUGE, "Unary calls in progress."),
@@ -244,7 +166,96 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_partitioned": (GAUGE, "1 while a drill cuts this process off from the network."),
     },
 }
-_ALL = {name: row for rows in SECTIONS.values() for name, row in rows.items()}
+"""The metrics for operators."""
+
+INTERNAL_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
+    "Raft": {
+        "nokv_raft_groups_quiet": (GAUGE, "Idle Raft groups, which are not ticked."),
+        "nokv_raft_ticks": (COUNTER, "Ticks of the Raft clock."),
+        "nokv_raft_group_ticks": (COUNTER, "Ticks, summed over the groups that were awake."),
+        "nokv_raft_beats_sent": (COUNTER, "Heartbeats sent on behalf of idle groups."),
+        "nokv_raft_beats_received": (COUNTER, "Heartbeats received on behalf of idle groups."),
+        "nokv_raft_turns": (COUNTER, "Batches of Raft work."),
+        "nokv_raft_readies": (COUNTER, "Updates of single groups that those batches held."),
+        "nokv_raft_checked_reads": (COUNTER, "Reads that a leader had confirmed by a check shared with other groups."),
+        "nokv_raft_saves": (COUNTER, "Writes to the Raft log."),
+        "nokv_raft_syncs": (COUNTER, "Syncs of the Raft log."),
+        "nokv_raft_log_records": (COUNTER, "Records written to the Raft log."),
+        "nokv_raft_log_rewrites": (COUNTER, "Times that live entries were copied forward to free an old log segment."),
+        "nokv_raft_messages_received": (COUNTER, "Raft messages received."),
+        "nokv_raft_messages_rejected": (COUNTER, "Raft messages that no replica here could take."),
+        "nokv_raft_messages_unroutable": (COUNTER, "Raft messages for a peer whose process is not known."),
+        "nokv_raft_proposals_dropped": (COUNTER, "Proposals that Raft dropped, as when there is no leader."),
+        "nokv_raft_snapshots_sent": (COUNTER, "Raft snapshots that a peer accepted."),
+        "nokv_raft_snapshots_installed": (COUNTER, "Raft snapshots installed here."),
+    },
+    "Connections between stores": {
+        "nokv_transport_dials": (COUNTER, "Attempts to open a Raft stream."),
+        "nokv_transport_dial_failures": (COUNTER, "Attempts to open a Raft stream that failed."),
+        "nokv_transport_sends": (COUNTER, "Attempts to send a batch of Raft messages."),
+        "nokv_transport_successes": (COUNTER, "Batches that were sent."),
+        "nokv_transport_failures": (COUNTER, "Failures to send a batch."),
+        "nokv_transport_retries": (COUNTER, "Repeated attempts to send a batch."),
+        "nokv_transport_retry_exhausted": (COUNTER, "Batches that were given up after the last attempt."),
+        "nokv_transport_sent_messages": (COUNTER, "Raft messages sent."),
+        "nokv_transport_blocked_messages": (COUNTER, "Raft messages for a peer that is blocked."),
+        "nokv_transport_received_batches": (COUNTER, "Batches of Raft messages received."),
+        "nokv_transport_received_messages": (COUNTER, "Raft messages in those batches."),
+        "nokv_transport_rejected_batches": (COUNTER, "Received batches that were refused."),
+        "nokv_transport_snapshots_*": (COUNTER, "Snapshot transfers with the outcome in the name."),
+        "nokv_transport_snapshot_bytes_received": (COUNTER, "Bytes of snapshot files that have arrived."),
+        "nokv_transport_queued_messages": (GAUGE, "Raft messages that wait to be sent."),
+        "nokv_transport_watchdog_consecutive": (GAUGE, "The most failures in a row of any peer."),
+        "nokv_transport_watchdog_threshold": (GAUGE, "Failures in a row after which a peer is reported."),
+        "nokv_transport_peers_queued_messages": (GAUGE, "Raft messages that wait for the peer."),
+        "nokv_transport_peers_dropped_messages": (COUNTER, "Raft messages for the peer that were dropped."),
+        "nokv_transport_peers_consecutive_failures": (GAUGE, "Failures in a row to send to the peer."),
+    },
+    "The engine": {
+        "nokv_engine_entries_memtable": (GAUGE, "Entries in the memtables."),
+        "nokv_engine_entries_sequence": (GAUGE, "The sequence number of the last write."),
+        "nokv_engine_entries_families": (GAUGE, "Families in the directory."),
+        "nokv_engine_write_range_deletes": (COUNTER, "Ranges deleted."),
+        "nokv_engine_write_batches": (COUNTER, "Write batches applied."),
+        "nokv_engine_write_pauses": (COUNTER, "Times that a writer was slowed down."),
+        "nokv_engine_flush_count": (COUNTER, "Memtables written to tables."),
+        "nokv_engine_flush_bytes": (COUNTER, "Bytes that flushes have written."),
+        "nokv_engine_flush_pending": (GAUGE, "Full memtables that wait for a flush."),
+        "nokv_engine_flush_memtable_bytes": (GAUGE, "Bytes used in the active memtable."),
+        "nokv_engine_flush_memtable_spare_bytes": (GAUGE, "Bytes prepared for the next memtable."),
+        "nokv_engine_flush_memtable_allocated_bytes": (GAUGE, "Bytes allocated by all memtables."),
+        "nokv_engine_wal_segments": (GAUGE, "Segments of the write-ahead log."),
+        "nokv_engine_wal_active_segment": (GAUGE, "The number of the segment that is being written."),
+        "nokv_engine_wal_appended_records": (COUNTER, "Records appended to the write-ahead log."),
+        "nokv_engine_wal_appended_bytes": (COUNTER, "Bytes appended to the write-ahead log."),
+        "nokv_engine_wal_syncs": (COUNTER, "Syncs of the write-ahead log."),
+        "nokv_engine_wal_rotations": (COUNTER, "Times that a new segment was begun."),
+        "nokv_engine_wal_freed": (COUNTER, "Segments that were no longer needed."),
+        "nokv_engine_wal_recycled": (COUNTER, "Segments that were used again."),
+        "nokv_engine_wal_unsynced_records": (GAUGE, "Records that are not synced yet."),
+        "nokv_engine_compaction_count": (COUNTER, "Compactions finished."),
+        "nokv_engine_compaction_bytes_read": (COUNTER, "Bytes that compactions have read."),
+        "nokv_engine_compaction_entries_dropped": (COUNTER, "Obsolete entries that compactions have removed."),
+        "nokv_engine_compaction_entries_expired": (COUNTER, "Expired entries that compactions have removed."),
+        "nokv_engine_cache_capacity_bytes": (GAUGE, "Capacity of the block cache."),
+        "nokv_engine_cache_point_index_bytes": (GAUGE, "Size of the hash indexes in the tables."),
+        "nokv_engine_values_files": (GAUGE, "Files that hold large values."),
+        "nokv_engine_values_file_bytes": (GAUGE, "Size of the value files."),
+        "nokv_engine_values_written_bytes": (COUNTER, "Bytes written to value files."),
+        "nokv_engine_values_rewritten_bytes": (COUNTER, "Bytes copied out of value files that were mostly dead."),
+        "nokv_engine_values_removed_files": (COUNTER, "Value files removed."),
+        "nokv_engine_lsm_levels_files": (GAUGE, "Tables of the level."),
+        "nokv_engine_lsm_levels_entries": (GAUGE, "Entries of the level."),
+        "nokv_engine_lsm_obsolete_files": (GAUGE, "Replaced files that are not removed yet."),
+        "nokv_engine_lsm_next_file_number": (GAUGE, "The number that the next file gets."),
+        "nokv_engine_lsm_log_number": (GAUGE, "The oldest log segment that recovery needs."),
+        "nokv_engine_lsm_last_sequence": (GAUGE, "The last sequence number that the manifest records."),
+        "nokv_engine_lsm_manifest_bytes": (GAUGE, "Size of the manifest."),
+        "nokv_engine_lsm_flushed_bytes_written": (COUNTER, "Bytes of flushed tables that were added to the tree."),
+    },
+}
+"""The metrics that only make sense to someone who knows the design."""
+_ALL = {name: row for rows in (*SECTIONS.values(), *INTERNAL_SECTIONS.values()) for name, row in rows.items()}
 
 
 @lru_cache(maxsize=4096)
@@ -263,16 +274,30 @@ def counter_name(name: str) -> tuple[str, float]:
     return f"{name.removesuffix('_total').removesuffix('_count')}_total", 1.0
 
 
-def reference() -> str:
-    """Return the text of docs/reference/metrics.md."""
-    lines = [
+def pages() -> dict[str, str]:
+    """Return the text of the manual's two pages of metrics, by their paths."""
+    origin = "This page is generated from `nokv/server/catalog.py`."
+    for_operators = [
         "# Metrics",
         "",
-        "This page is generated from `nokv/server/catalog.py`. "
-        "[Monitoring](../guide/monitoring.md) says how to use them.",
+        f"{origin} [Monitoring](../guide/monitoring.md) says how to use them.",
         "On Linux every server also has the usual `process_*` metrics, such as `process_resident_memory_bytes`.",
+        "[Further metrics](../internals/metrics.md) show the inner workings of Raft and of the engine.",
     ]
-    for title, rows in SECTIONS.items():
+    internal = [
+        "# Internal metrics",
+        "",
+        f"{origin} [The reference](../reference/metrics.md) has the metrics for operators.",
+    ]
+    return {
+        "docs/reference/metrics.md": _page(for_operators, SECTIONS),
+        "docs/internals/metrics.md": _page(internal, INTERNAL_SECTIONS),
+    }
+
+
+def _page(introduction: list[str], sections: dict[str, dict[str, tuple[str, str]]]) -> str:
+    lines = list(introduction)
+    for title, rows in sections.items():
         lines += ["", f"## {title}", "", "| name | type | meaning |", "|---|---|---|"]
         for name, (kind, text) in rows.items():
             as_counter, _factor = counter_name(name)

@@ -1,7 +1,8 @@
-"""Write docs/reference/metrics.md from the table of metrics."""
+"""Write the manual's pages of metrics from the tables of metrics."""
 
 from pathlib import Path
 
-from nokv.server.catalog import reference
+from nokv.server.catalog import pages
 
-(Path(__file__).resolve().parents[2] / "docs/reference/metrics.md").write_text(reference())
+for path, text in pages().items():
+    (Path(__file__).resolve().parents[2] / path).write_text(text)

@@ -23,7 +23,7 @@ from tests.e2e.helpers.commands import ROOT, call
 from tests.unit.dashboard.scenes import TOKENS, healthy, lose, serving
 
 DOCUMENTED = re.findall(
-    r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/reference/servers.md").read_text(), re.MULTILINE
+    r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/internals/server_design.md").read_text(), re.MULTILINE
 )
 DRILL = b'{"fault": "kill", "process": "store-1", "hold_s": 1}'
 

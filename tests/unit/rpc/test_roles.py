@@ -1,4 +1,4 @@
-"""Every call of every service, made with a certificate of every role, compared with docs/reference/servers.md."""
+"""Every call of every service, with a certificate of every role, compared with docs/internals/server_design.md."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ CALLS = {
     for service in file.services_by_name.values()
     for method in service.methods
 }
-PAGE = (Path(__file__).parents[3] / "docs/reference/servers.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/internals/server_design.md").read_text()
 DOCUMENTED = {
     f"{service}/{name}": role
     for service, role, names in re.findall(r"^\| (\w+) \| (reader|writer|admin|node) \| (.*) \|$", PAGE, re.MULTILINE)

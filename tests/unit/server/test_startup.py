@@ -29,7 +29,7 @@ from nokv.errors import UsageError
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.tls import Tls
 from nokv.server.addresses import advertised_address
-from nokv.server.catalog import reference
+from nokv.server.catalog import pages
 from nokv.server.config import configurable
 from nokv.server.daemon import _watch_certificate
 from nokv.server.directory import private_directory
@@ -127,8 +127,9 @@ def test_a_renewal_keeps_the_hosts_and_a_failed_reload_is_reported(tmp_path: Pat
     ]
 
 
-def test_the_page_of_metrics_is_current() -> None:
-    assert (ROOT / "docs/reference/metrics.md").read_text() == reference(), "run scripts/dev/gen_metrics.py"
+def test_the_pages_of_metrics_are_current() -> None:
+    for path, text in pages().items():
+        assert (ROOT / path).read_text() == text, "run scripts/dev/gen_metrics.py"
 
 
 @pytest.mark.parametrize(
