@@ -94,9 +94,13 @@ nav:
       - docs/internals/execution.md
       - docs/internals/store_diagnostics.md
       - docs/internals/transactions.md
+      - docs/internals/client_design.md
       - docs/internals/raft.md
+      - docs/internals/promotion_design.md
       - docs/internals/server_design.md
+      - docs/internals/command_design.md
       - docs/internals/metrics.md
+      - docs/internals/backup_design.md
       - docs/internals/backup_histories.md
       - Formats:
           - docs/internals/formats/README.md
