@@ -1,4 +1,4 @@
-"""`destroy`: remove a database and nothing else (docs/reference/backup.md)."""
+"""`destroy`: remove a database and nothing else (docs/internals/backup_design.md)."""
 
 from __future__ import annotations
 

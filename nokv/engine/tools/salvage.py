@@ -1,4 +1,4 @@
-"""Reads what is left of a damaged table, and tells which keys may have been lost (docs/reference/backup.md).
+"""Reads what is left of a damaged table, and tells which keys may have been lost (docs/internals/backup_design.md).
 
 An ordinary reader starts at the footer and follows offsets, so one damaged byte there would hide the whole table. This
 one starts at the front, and recognises each part by its own checksum: first the data, which is in groups since format 3
