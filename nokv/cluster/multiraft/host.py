@@ -168,7 +168,7 @@ class MultiRaftHost(ReadyLoop):
         between `fast_tick_s` and `fast_tick_s_max`. `grace_of(process)` returns the ticks that a process may be silent
         in addition, because it may only be paused.
 
-        A resting host wakes up once in `rest_ticks`, which must not exceed the interval of its heartbeats. It rests
+        A resting host wakes up once in `rest_ticks`, which must divide the interval of its heartbeats. It rests
         while all groups are quiet. With `rests_while_awake`, it is enough that they hear their leaders. That is only
         for groups without read leases, because their clocks may then be a few ticks off.
         """

@@ -75,6 +75,8 @@ PEER_CALL_S = 3.0
 PROBLEMS_SHOWN_MAX = 5
 PAUSE_TIMEOUTS_MAX = 3
 """A leader whose connection is open may be silent for at most this many election timeouts."""
+REST_S_MAX = 0.5
+"""The longest rest of an idle store. One that counts no tick for a second is taken to stand still (stalls.py)."""
 
 # The time limits of the steps of a stop, in their order. A step that runs out of time is left unfinished.
 CLEANUP_S = 0.2  # releasing the locks of committed transactions
@@ -340,6 +342,9 @@ class StoreNode:
         grace_ticks = max(0, pause_ticks - options.election_ticks)
         # Two heartbeats fit into an election timeout with room to spare, so the loss of one starts no election.
         store_heartbeat_ticks = max(options.heartbeat_ticks, 2 * options.election_ticks // 5)
+        # Each heartbeat is sent at the end of a rest, so the length of a rest divides their interval.
+        rests = range(1, min(store_heartbeat_ticks, int(REST_S_MAX / config.tick_interval_s)) + 1)
+        rest_ticks = max((ticks for ticks in rests if store_heartbeat_ticks % ticks == 0), default=1)
         make_host = partial(
             MultiRaftHost,
             storage.raftlog,
@@ -350,7 +355,7 @@ class StoreNode:
             syncs=LogSyncs(partial(self._tasks.background, pool=ThreadPool.SYNCS), self._ports.sync_clock),
             silent_ticks=options.election_ticks,
             store_heartbeat_ticks=store_heartbeat_ticks,
-            rest_ticks=store_heartbeat_ticks,
+            rest_ticks=rest_ticks,
             lease_clock=self._ports.lease_clock,
             grace_of=lambda store_id: grace_ticks if transport.is_connected(store_id) else 0,
             shared_checks=True,

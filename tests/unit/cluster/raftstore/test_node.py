@@ -43,6 +43,7 @@ from nokv.cluster.raftstore.control_port import ControlPort
 from nokv.cluster.raftstore.data.snapshot import decode_manifest
 from nokv.cluster.raftstore.node import StoreConfig, StoreNode
 from nokv.cluster.raftstore.offline import bootstrap
+from nokv.cluster.raftstore.options import StoreOptions
 from nokv.cluster.raftstore.plans.membership import plan_addition
 from nokv.cluster.raftstore.topology.snapshots import RegionSnapshots
 from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
@@ -696,3 +697,18 @@ async def test_an_idle_store_reports_that_its_disk_has_failed(tmp_path: Path) ->
     finally:
         with suppress(nokv.ReadOnly):  # The close reports the failed sync too.
             await store.stop()
+
+
+@pytest.mark.parametrize(("tick_s", "election_ticks", "rest_ticks"), [(0.05, 10, 4), (0.05, 210, 7), (1.0, 10, 1)])
+async def test_a_long_election_timeout_does_not_make_an_idle_store_seem_stalled(
+    tmp_path: Path, tick_s: float, election_ticks: int, rest_ticks: int
+) -> None:
+    seed(tmp_path / "store", {})
+    config = node(tmp_path / "store", 1, None).config
+    options = StoreOptions(election_ticks=election_ticks)
+    store = StoreNode(replace(config, tick_interval_s=tick_s, options=options), MemoryControl())
+    await store.start()
+    try:
+        assert store.host._rest_ticks == rest_ticks
+    finally:
+        await store.stop()
