@@ -167,10 +167,10 @@ class Scheduler:
     def request_repair(self, owner: str, request: RepairRequest | None, now_ns: int) -> None:
         """Pass the options of a repair command to the planner, or withdraw them."""
         self._planner.request_repair(owner, request, now_ns)
+        self._plan_at_ns = min(self._plan_at_ns, now_ns + PLAN_NS)
 
     def pause_placement(self, owner: str, now_ns: int, *, is_paused: bool) -> None:
         self._planner.requests.set_pause(owner, now_ns, is_paused=is_paused)
-        self._plan_at_ns = min(self._plan_at_ns, now_ns + PLAN_NS)
 
     # -- reports from stores ------------------------------------------------------------------------------------------
     def leader_reported(self, region_id: int, store_id: int, now_ns: int) -> None:

@@ -541,6 +541,14 @@ def roles(world: PlacementWorld) -> str:
     return " ".join(sorted(f"{peer.store_id}{'l' * (peer.role is PeerRole.LEARNER)}" for peer in region.peers))
 
 
+def test_a_repair_begins_without_the_pause_of_an_idle_planner() -> None:
+    for idle_s in range(10, 14):
+        world = manual_world()
+        world.run(idle_s)
+        world.scheduler.request_repair("its own", RepairRequest(4), world.now * 10**9)
+        assert world.run(1)
+
+
 def test_two_repairs_keep_their_own_successors() -> None:
     world = manual_world()
     world.join()
