@@ -137,8 +137,9 @@ class _GrpcioNetwork:
 
     async def call(self, role: str, address: str, send: Send[_T], timeout_s: float) -> _T:
         key = (self, role, address)
-        if key in self._open and time.monotonic() - self._open[key].used_s > IDLE_S_MAX:
-            self._discard(key)
+        # Those of other servers and certificates are closed too, because they may never be used again.
+        for idle in [one for one, other in self._open.items() if time.monotonic() - other.used_s > IDLE_S_MAX]:
+            self._discard(idle)
         if key not in self._open:
             self._open[key] = _Connection(role, address, self._tls)
         connection = self._open[key]

@@ -7,11 +7,12 @@ import itertools
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
 
+from nokv.admin.core import system
 from nokv.admin.core.admin import CONCURRENT_MAX, Admin, NotYet
 from nokv.admin.core.loop import is_interrupt
 from nokv.admin.core.system import connect_admin
@@ -130,3 +131,14 @@ async def test_a_server_that_has_restarted_is_called_without_a_backoff() -> None
             server.stop(None).wait()
         with pytest.raises(Unavailable, match="meta-root"):
             await admin.root(f"127.0.0.1:{port}").status()
+
+
+async def test_idle_connections_of_other_certificates_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A status that is repeated loads its folder's certificate each time."""
+    channels = [Mock() for _ in range(3)]
+    monkeypatch.setattr(system, "open_blocking_channel", Mock(side_effect=channels))
+    monkeypatch.setattr(system, "IDLE_S_MAX", -1.0)
+    admin = connect_admin()
+    for _ in channels:
+        await admin.with_tls(None).network.call("store", "127.0.0.1:1", AsyncMock(), 1.0)
+    assert [channel.close.called for channel in channels] == [True, True, False]
