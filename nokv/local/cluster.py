@@ -608,12 +608,16 @@ class LocalCluster:
         if supervisor is not None and supervisor.pid != os.getpid():
             self._start_through_supervisor(record)
         else:
-            if supervisor is None and self._is_site_machine:
-                check_no_unit(self.directory)
+            self.check_may_start()
             self._spawn(record, environment or {})
         if wait:
             self.wait_ready([name])
         return record
+
+    def check_may_start(self) -> None:
+        """Raise PreconditionFailed if `start` would refuse every process. Call it before stopping one for a restart."""
+        if self._is_site_machine and self.supervision.supervisor() is None:
+            check_no_unit(self.directory)
 
     @contextlib.contextmanager
     def launching(self) -> Iterator[None]:

@@ -25,6 +25,7 @@ ORDER = ("coordinator", "meta-root", "store")
 async def rolling_restart(admin: Admin, cluster: LocalCluster) -> UpgradeStatus:
     """Restart the processes one at a time, and return their releases. An interrupt leaves them all running."""
     cluster.check_has_processes()
+    cluster.check_may_start()
     if (supervisor := cluster.supervision.supervisor()) is not None and supervisor.prefix != sys.prefix:
         hint = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="or restart its supervisor")
         raise PreconditionFailed(f"the servers of this machine would start from {supervisor.prefix} again", hint=hint)

@@ -18,7 +18,7 @@ from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, expiring_clien
 from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS, START_IT
 from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import UsageError, WrongCluster
-from nokv.local import status, systemd, units
+from nokv.local import restart, status, systemd, units
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine
 from nokv.rpc import expiries
@@ -162,6 +162,19 @@ def test_the_unit_waits_for_its_disks_and_has_the_protection_of_the_examples() -
     relaxed = {line.partition("=")[0] for line in units.PROTECTION.splitlines() if line not in unit.splitlines()}
     assert relaxed <= {"PrivateTmp", "ProtectHome", "CapabilityBoundingSet"}
     assert settings["PrivateTmp"] == "no" or not Path.cwd().is_relative_to("/tmp")
+
+
+def test_a_rolling_restart_stops_no_server_that_only_the_unit_could_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The unit of release 0.9.0 runs the servers without a supervisor that starts one for another command."""
+    unit = Path(shutil.copy(units.refresh_unit(plan_machine("site/node-1", {}, print)), "."))
+    Path("multi-user.target.wants").mkdir()
+    Path("multi-user.target.wants", unit.name).touch()
+    for step in ("upgrade_status", "prepare_restart"):
+        monkeypatch.setattr(restart, step, AsyncMock(return_value=[]))
+    stopped: list[str] = []
+    monkeypatch.setattr(LocalCluster, "stop", lambda _cluster, name: stopped.append(name))
+    assert "systemctl restart nokv-node-1" in call("upgrade", "restart", "--db", "site/node-1").stderr
+    assert stopped == []
 
 
 @pytest.mark.e2e

@@ -55,6 +55,7 @@ def recover(
     if folder.machine is None or not folder.machine.topology:
         raise UsageError(f"{folder.directory} is no machine's folder", hint="run this on a machine, with --db node-N")
     check_owner(folder)
+    folder.check_may_start()
     was_running = any(record.is_running for record in folder.records)
     if not was_running:
         folder = plan_machine(directory, {}, note)
