@@ -25,6 +25,7 @@ from nokv.engine.directory.history import Branch, Identity
 __all__ = ["CLOCK_STEP_MS", "Histories", "History", "Sighting", "Tip", "by_history"]
 
 CLOCK_STEP_MS = 1000  # a clock that is off by more than this has been stepped
+UNSYNCED_MS_MAX = 600_000  # a power cut loses no write that is older than this
 FORKS_MAX = 64  # beyond this, a backup forgets the oldest ancestors that have no backup any more
 COPY, LOST_WRITES, RESTORE = "copy", "loss of writes", "restore"
 _IN_PLACE = (LOST_WRITES, "recovery", "repair", "rollback")  # the reasons after which the parent exists no more
@@ -147,8 +148,8 @@ class Histories:
     def groups(self, *, trust_copies: bool) -> list[list[Backup]]:
         """Return the backups in groups, within which a later one may take the place of an earlier one in a prune.
 
-        A history with writes that no other one has is the last of its own group. Whether a copy has all writes of its
-        parent is known only from their positions, which counts with `trust_copies`."""
+        A history with writes that no other one has is the last of its own group. That a copy has all writes of its
+        parent, or that an older state has taken its parent's place, is only inferred. It counts with `trust_copies`."""
         current = self.current()
 
         def repeats(one: History, other: History) -> bool:
@@ -162,7 +163,7 @@ class Histories:
             if one in current
             or not any(
                 self._includes(other, one, trust_copies=trust_copies)
-                or self._has_lost(other, one)
+                or self._has_lost(other, one, trust_copies=trust_copies)
                 or repeats(one, other)
                 for other in self.all
             )
@@ -182,7 +183,10 @@ class Histories:
             other
             for other in self.all
             if self._heads[other.id].history == other.id != self._heads[history.id].history
-            and not any(self._includes(one, other, trust_copies=True) or self._has_lost(one, other) for one in self.all)
+            and not any(
+                self._includes(one, other, trust_copies=True) or self._has_lost(one, other, trust_copies=False)
+                for one in self.all
+            )
         ]
 
     def _head(self, history: History) -> _Head:
@@ -214,12 +218,15 @@ class Histories:
             for fork in own.forks
         )
 
-    def _has_lost(self, newer: History, older: History) -> bool:
-        """Return True if the database of `older` has become that of `newer`, and has lost its last writes."""
+    def _has_lost(self, newer: History, older: History, *, trust_copies: bool) -> bool:
+        """Return True if the database of `older` has become that of `newer`, and has lost its last writes.
+
+        A stale copy of a directory may look the same, so without `trust_copies` only a cluster's recovery counts."""
         head = self._heads[older.id]
         return any(
-            fork.reason in _IN_PLACE and self._leaves_behind(fork, head.history, head.position)
+            self._leaves_behind(fork, head.history, head.position)
             for fork in self._heads[newer.id].forks
+            if fork.reason in _IN_PLACE and (trust_copies or fork.reason == "recovery")
         )
 
     def _leaves_behind(self, fork: Fork, history_id: str, position: float) -> bool:
@@ -297,10 +304,15 @@ class Histories:
             return is_here(history) or (is_known and is_directory and history.lineage.location == identity.location)
 
         current = self.current()
-        parent = max(
-            same,
-            key=lambda one: (is_here(one), has_place(one), len(one.lineage.forks) * has_place(one), one in current),
-        )
+        replaced = {name for history in same for fork in history.lineage.forks for name in fork.replaced}
+
+        def nearness(one: History) -> tuple[int, ...]:
+            if not has_place(one):
+                return False, False, one in current
+            has_location = one.lineage.location == identity.location  # An image of a disk has the same inodes.
+            return is_here(one), True, one.id not in replaced, has_location, len(one.lineage.forks), one in current
+
+        parent = max(same, key=nearness)
 
         # 2. It continues that history, unless it has lost writes or is a copy.
         tip = parent.tip
@@ -310,7 +322,8 @@ class Histories:
             position = max(position - 1, 0)  # It has had as many writes, but other ones.
         if position == tip.position and not seen.has_lost_writes and (is_here(parent) or parent.is_earlier):
             return parent.id, parent.lineage.forks
-        reason = LOST_WRITES if has_place(parent) else COPY
+        is_image = not seen.has_lost_writes and _is_image(identity, parent)
+        reason = LOST_WRITES if has_place(parent) and not is_image else COPY
         return self._fork(parent, seen, reason, position=position, start=position)
 
     def _place_new(self, seen: Sighting) -> tuple[str, tuple[Fork, ...]]:
@@ -328,6 +341,10 @@ class Histories:
         branch, parent = next(((branch, parent) for branch, parent in found if parent), (identity.branches[-1], None))
         parent_id = parent.id if parent else branch.parent
         replaced = {one.id for one in self.all if one.lineage.location == identity.location}
+        if branch.reason in ("repair", "rollback"):
+            replaced = set()  # The directory is not new, so another one may have had its location in the meantime.
+            if parent is not None and _is_elsewhere(identity, parent):
+                branch = branch._replace(reason=COPY)  # It is a copy, whose original may still exist.
         replaced |= {parent_id} if branch.reason in _IN_PLACE else set()
         position = (
             branch.position if parent is None or branch.reason == RESTORE else min(branch.position, parent.tip.position)
@@ -346,8 +363,19 @@ class Histories:
         same = [one for one in self.all if one.lineage.location == branch.parent]
         same = same or [one for one in self.all if one.lineage.database == branch.database != 0]
         if not same and branch.reason in _IN_PLACE:  # A repair may not know the id, and earlier releases have none.
-            same = [one for one in self.all if one.is_earlier or one.lineage.location == identity.location]
-        return max(same, key=self.current().__contains__, default=None)
+            same = [
+                one
+                for one in self.all
+                if (one.is_earlier or one.lineage.location == identity.location)
+                and not (branch.database and one.lineage.database)
+            ]
+        current = self.current()
+
+        def nearness(one: History) -> tuple[bool, ...]:
+            is_here = one.backups[-1].source == "directory" and one.lineage.incarnation == identity.incarnation
+            return not _is_elsewhere(identity, one), is_here and branch.reason == "repair", one in current
+
+        return max(same, key=nearness, default=None)
 
     def _fork(
         self, parent: History, seen: Sighting, reason: str, *, position: int, start: int
@@ -369,6 +397,25 @@ def _may_be_of(history: History, identity: Identity) -> bool:
     # A program of an earlier release may have dropped the id from the manifest.
     lineage = history.lineage
     return not lineage.database or (lineage.location, lineage.incarnation) == (identity.location, identity.incarnation)
+
+
+def _is_elsewhere(identity: Identity, history: History) -> bool:
+    """Return True if a history is known to be that of a directory with another location and another inode."""
+    lineage = history.lineage
+    is_known = history.backups[-1].source == "directory" and not history.is_earlier
+    return is_known and lineage.location != identity.location and lineage.incarnation != identity.incarnation
+
+
+def _is_image(identity: Identity, history: History) -> bool:
+    """Return True if a directory that lacks writes of a history is on an image of its disk, despite an equal inode.
+
+    A container has a new host name after a power cut, but it has the same path, and lacks only the last writes."""
+    location, tip = history.lineage.location, history.tip
+    if location == identity.location:
+        return False
+    has_other_path = location.partition(":")[2] != identity.location.partition(":")[2]
+    missed_ms = (backup.data_ms for backup in history.backups if backup.position > identity.position)
+    return has_other_path or min(missed_ms, default=tip.written_ms) < tip.written_ms - UNSYNCED_MS_MAX
 
 
 def _history_id(identity: Identity, parent_id: str) -> str:

@@ -34,7 +34,7 @@ from nokv.backup.catalog import (
     source_tag,
 )
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
-from nokv.backup.history import Histories, Sighting
+from nokv.backup.history import RESTORE, Histories, Sighting
 from nokv.backup.listing import BACKUP_FILE, RUNS_FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
 from nokv.backup.runs import RunKeys
 from nokv.backup.storage import Archived, Storage, holds, read_checked, write_once
@@ -245,6 +245,15 @@ class Upload:
                 f"warning: this is {describe(own)}, but {others} has gone on too. A restore of {self._name} needs "
                 "--history ID, until you remove one of them: nokv backup prune REPOSITORY --history ID"
             )
+        elif self._histories.get(own.id) is None and own.lineage.forks and own.lineage.forks[-1].reason != RESTORE:
+            # This is said once, by the first backup of a history. Whoever has restored a state has chosen it.
+            before = self._histories.current()
+            for other in histories.left_behind(own):
+                if any(one.id == other.id for one in before):
+                    self._say(
+                        f"warning: this database lacks writes of {describe(other)}, but a restore of {self._name} "
+                        "gives this one from now on. --history chooses"
+                    )
 
     def _epoch(self, kind: str, history_id: str, cluster_now: int) -> int:
         """Return the backup's *epoch*. The backups of a source are sorted by epoch first, and then by timestamp."""

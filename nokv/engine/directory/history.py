@@ -83,10 +83,10 @@ def read_identity(files: Files, path: str, position: int) -> Identity:
     return _read(files, path)._replace(location=location_of(path), incarnation=incarnation, position=position)
 
 
-def _read(files: Files, path: str) -> Identity:
+def _read(files: Files, path: str, manifest: str | None = None) -> Identity:
     if files.exists(file := f"{path}/{HISTORY_FILE}") and resembles_own(files, file):
         return decode_identity(files.read_file(file), file)
-    name = read_current(files, f"{path}/{CURRENT}")
+    name = manifest or read_current(files, f"{path}/{CURRENT}")
     while True:
         try:
             return Identity(read_database_id(files.read_file(f"{path}/{name}"), f"{path}/{name}"))
@@ -103,11 +103,13 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
     replace_file(file, encode_identity(identity), files)
 
 
-def begin_history(files: Files, path: str, reason: str, sequence: int) -> None:
-    """Record that a directory at this sequence no longer continues its past. A damaged record is replaced."""
+def begin_history(files: Files, path: str, reason: str, sequence: int, manifest: str | None = None) -> None:
+    """Record that a directory at this sequence no longer continues its past. A damaged record is replaced.
+
+    `manifest` is the name of its manifest, if CURRENT may be damaged."""
     parent = Identity()
     with contextlib.suppress(Corruption, FileNotFoundError):  # A repair may be unable to tell the parent.
-        parent = _read(files, path)
+        parent = _read(files, path, manifest)
     write_identity(files, path, parent.branched(Branch(reason, parent.database, sequence, sequence, "", {})))
 
 

@@ -74,6 +74,7 @@ class Findings:
     log_gap: bool = False  # a segment that the manifest needs is missing before the oldest one
     first_segment: int = 0  # the number of its oldest segment
     first_logged_sequence: int = 0  # the sequence of its first write, or 0
+    last_logged_sequence: int = 0  # the sequence of its last write, or 0
 
 
 def find_damage(files: Files, path: str, progress: Callable[[int, int], None] | None = None) -> Findings:
@@ -326,8 +327,9 @@ def _inspect_log(files: Files, path: str, found: Findings) -> None:
         if found.manifest is not None:
             check_age(directory, log.highest_number, found.log_number)
         for payload in read_batches(files, segments):
-            first, _ = decode_batch(payload)
+            first, operations = decode_batch(payload)
             found.first_logged_sequence = found.first_logged_sequence or first
+            found.last_logged_sequence = first + len(operations) - 1
     except Corruption as error:
         found.log_ok = False
         found.problems.append(str(error))

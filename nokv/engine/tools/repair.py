@@ -561,7 +561,8 @@ class _Repair:
         keep.update(value_name(meta.number) for meta in values)
         log_number = max(found.log_number, found.first_segment) if found.log_ok else FIRST_LOG_NUMBER
 
-        begin_history(self.files, self.path, "repair", found.last_sequence)
+        sequence = max(found.last_sequence, found.last_logged_sequence if found.log_ok else 0)
+        begin_history(self.files, self.path, "repair", sequence, found.manifest)
         if not found.current_ok:
             self._keep_damaged_current()
         if VERSIONS_FAMILY in found.families:  # the sequence numbers of lost writes recur

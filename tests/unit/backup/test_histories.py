@@ -170,7 +170,86 @@ def test_a_directory_that_has_lost_writes_goes_on_without_an_option():
     shutil.copytree("older", "a")
     second, said = back_up("a")
     assert (second.history.forks[-1].parent, second.history.forks[-1].position) == (first.history_id, 1)
-    assert not said and newest() == b"1" and prune("place", keep_last=1).kept == [second.id]
+    assert f"lacks writes of history {first.history_id}" in said
+    assert not back_up("a")[1]
+
+    # A stale machine with the same name and path looks the same, so the lost writes stay within reach.
+    prune("place", keep_last=1)
+    lines = []
+    restore("place", "c", say=lines.append)
+    assert newest() == b"1" and newest(history=first.history_id) == b"lost" and "left behind" in lines[0]
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("has_same_path", [False, True])
+def test_a_stale_machine_that_was_repaired_is_not_the_newest(has_same_path, is_restored, is_pruned):
+    write("a", b"old")
+    back_up("a")
+    Path("a").rename("away")
+    live = "a" if has_same_path else "b"
+    if is_restored:
+        restore("place", live)
+    else:
+        shutil.copytree("away", live)
+    write(live, b"live")
+    good, _ = back_up(live)
+    if is_pruned:
+        prune("place", keep_last=1)
+    Path(live).rename("live")
+    Path("away").rename("a")
+    Path("a/CURRENT").unlink()
+    nokv.repair("a")
+    assert "warning" in back_up("a")[1]
+    assert good.id in prune("place", keep_last=1).kept
+    if not is_pruned:
+        assert newest() == b"live"
+
+
+def test_the_repair_of_a_copy_does_not_replace_production():
+    write("a", b"1")
+    shutil.copytree("a", "drill")
+    write("a", b"2")
+    good, _ = back_up("a")
+    Path("drill/CURRENT").unlink()
+    nokv.repair("drill")
+    assert "stale" in back_up("drill")[1]
+    assert good.id in prune("place", keep_last=1).kept and newest() == b"2"
+
+
+@pytest.mark.parametrize(
+    ("host", "path", "minutes", "expected"),
+    [("clone", "a", 60, b"3"), ("production", "snapshot", 0, b"3"), ("next-container", "a", 0, b"1")],
+)
+def test_an_image_of_the_disk_is_told_from_a_power_cut(monkeypatch, host, path, minutes, expected):
+    """The older state has the same inode as the newer one in each case."""
+    monkeypatch.setattr("nokv.env.files.OsFiles.identity", with_one_inode(OsFiles.identity))
+    monkeypatch.setattr("socket.gethostname", lambda: "production")
+    write("a", b"1")
+    shutil.copytree("a", "image")
+    write("a", b"2")
+    back_up("a")
+    real_time_ns = time.time_ns
+    monkeypatch.setattr("time.time_ns", lambda: real_time_ns() + minutes * 60 * 10**9)
+    write("a", b"3")
+    good, _ = back_up("a")
+
+    Path("a").rename("live")
+    Path("image").rename(path)
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    back_up(path)
+    assert newest() == expected
+    if expected == b"3":
+        shutil.rmtree(path)
+        Path("live").rename("a")
+        monkeypatch.setattr("socket.gethostname", lambda: "production")
+        write("a", b"4")
+        backup, said = back_up("a")
+        assert (backup.history_id, said, newest()) == (good.history_id, "", b"4")
+
+
+def with_one_inode(identity):
+    return lambda files, path: (0, 7, 0, 0, 0) if path.endswith("/wal") else identity(files, path)
 
 
 @pytest.mark.parametrize("reason", ["rollback", "repair"])
