@@ -28,7 +28,7 @@ def copy_tables(source: DB, target: DB, progress: Callable[[int, int], None]) ->
     """Copy the suitable tables of the read-only `source` durably, and return their number.
 
     `target` must not be shared. Nothing is copied unless it is empty, and its families have the ids of those of
-    `source`. `progress(done_bytes, total_bytes)` is called before each table."""
+    `source`. `progress(done_bytes, total_bytes)` is called after each table."""
     families = source.families()
     if source.mode != "standalone" or families != target.families() or any(map(has_key_versions, (source, target))):
         return 0
@@ -45,9 +45,9 @@ def copy_tables(source: DB, target: DB, progress: Callable[[int, int], None]) ->
     total_bytes = sum(table.meta.size for table in tables)
     copied = done_bytes = 0
     for table in tables:
-        progress(done_bytes, total_bytes)
         copied += _copy_table(table, target)
         done_bytes += table.meta.size
+        progress(done_bytes, total_bytes)
     return copied
 
 

@@ -10,7 +10,11 @@ KINDS = ["lease-granted", "lease-renewed", "allocator-fenced", "lease-renewed", 
 
 def test_routine_events_are_folded_unless_they_are_asked_for(monkeypatch):
     events = [{"token": {"revision": number}, "kind": kind} for number, kind in enumerate(KINDS, 1)]
-    monkeypatch.setattr(root, "root_events", lambda *_, **__: iter(events))
+
+    async def root_events(*_, **__):
+        return events
+
+    monkeypatch.setattr(root, "root_events", root_events)
     log = ("root", "log", "--addr", "127.0.0.1:1")
     lines = ok(*log).splitlines()
     assert [line.split()[:2] for line in lines] == [["1", KINDS[0]], ["2", "..."], ["5", KINDS[4]], ["6", KINDS[5]]]
