@@ -96,7 +96,7 @@ def test_the_totals_on_a_cluster(stages) -> None:
         )
         ok("compact", "--db", "c")  # Until now, the data was not in tables.
         check_totals(stages, "count --db c", "count --start 0100 --db c", "compact --db c")
-        assert "store 1 is empty" in ok("store", "drain", "1", "--follow", "--db", "c") and stages["draining"] == (0, 1)
+        assert "store 1 is empty" in ok("store", "drain", "1", "--follow", "--db", "c") and stages["draining"] == (1, 1)
         assert call("store", "drain", "2", "--follow", "--db", "c").returncode == 1  # Two stores would be left.
     finally:
         LocalCluster.load("c").stop_all()
