@@ -6,7 +6,7 @@ as all others do. The steps are written out in each method, because a further co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncIterator, AsyncScan
-from nokv.aio.threads import Host, threaded
+from nokv.aio.threads import Feed, Host, threaded
 from nokv.aio.typed import DirectoryTyped
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.arguments import as_bytes, copied, copied_pairs
@@ -171,16 +171,17 @@ class Writes:
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        batches = update_batches(copied_pairs(other), more)
+        feed = Feed(other) if isinstance(other, Iterator) else None
+        batches = update_batches(copied_pairs(other) if feed is None else feed.items(), more)
         batch = None
 
-        def write_rest() -> None:  # A repeated call goes on with the batch that was held back.
+        def write_rest(_feed: Feed | None) -> None:  # A repeated call goes on with the batch that was held back.
             nonlocal batch
             while batch := batch or next(batches, None):
                 self._target.put_many(batch)
                 batch = None
 
-        await self._host.write(None, write_rest)
+        await self._host.write(None, write_rest, feed)
 
     async def _put_stream(
         self,

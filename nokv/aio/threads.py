@@ -13,7 +13,8 @@ or if there is only one, which promises an order. So the calls of that transacti
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
 lost. If it is a write, the later calls of its task must not overtake it. Those cannot be told from the calls of other
 tasks, because `wait_for` may run each call in a task of its own. So all later writes wait for it, and so do all reads,
-except those that are known to concern another key. No call is made inline meanwhile.
+except those that are known to concern another key. No call is made inline meanwhile. A write that reads the program's
+iterator could keep them waiting forever, so it stops at the next item instead.
 
 `close` waits for the calls that have begun, and later calls raise Closed. A host belongs to no event loop, so a
 database that one loop opened (`asyncio.run`, a test's fixture) may be used and closed by the next.
@@ -27,7 +28,7 @@ import inspect
 import os
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
@@ -41,7 +42,7 @@ from nokv.engine.watch_hub import WatchHub
 from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "outcome", "threaded"]
+__all__ = ["Feed", "Host", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -133,16 +134,23 @@ class Host(InlineCalls):
         return await self._write(key, 0, function, *args, **kwargs)
 
     async def _write(self, key: Key, rank: int, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Make the call once. Unless `rank` is 0, it raises Held instead of waiting for a claim."""
+        """Make the call once. Unless `rank` is 0, it raises Held instead of waiting for a claim.
+
+        A cancellation stops the first argument if that is an iterator or a `Feed`."""
         if self.cancelled_writes:
             await self._after_cancelled_writes(None)
+        feed = args[0] if args and isinstance(args[0], Feed) else None
+        if args and isinstance(args[0], Iterator):
+            feed = Feed(args[0])
+            args = cast(Any, (feed.items(), *args[1:]))
         context = copy_context()
         context.run(REPEATABLE_SINCE.set, rank)
         future = context.run(lambda: self.submit(function, *args, **kwargs))
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            if not future.cancel() and self.threads > 1:
+            writes_no_more = feed is not None and feed.stop()
+            if not future.cancel() and not writes_no_more and self.threads > 1:
                 self._keep_ahead(future)
                 self.cancelled_writes[future] = key
                 future.add_done_callback(lambda ended: self.cancelled_writes.pop(ended, None))
@@ -181,6 +189,38 @@ class Host(InlineCalls):
 
             self.closing = closer.submit(shut)
         await outcome(self.closing)
+
+
+class Feed:
+    """Passes the items of a program's iterator to a write on a thread, until that write is cancelled.
+
+    Each side sets its own flag before it reads the other's, so at least one of them sees the other."""
+
+    def __init__(self, source: Iterator[Any]) -> None:
+        self._source = source
+        self._is_stopped = False  # set by the event loop
+        self._is_reading = False  # set by the thread, while it may be inside the iterator
+
+    def stop(self) -> bool:
+        """Make the write raise at its next item. Return True if it is certain to write nothing before that."""
+        self._is_stopped = True
+        return self._is_reading
+
+    def items(self) -> Iterator[Any]:
+        """Yield the items on the thread of the write."""
+        self._is_reading = True
+        if not self._is_stopped:
+            for item in self._source:
+                self._is_reading = False
+                if self._is_stopped:
+                    break
+                yield item
+                self._is_reading = True
+                if self._is_stopped:
+                    break
+        self._is_reading = False
+        if self._is_stopped:
+            raise asyncio.CancelledError
 
 
 def threaded(

@@ -427,6 +427,32 @@ async def test_a_cancelled_write_delays_no_read_of_another_key(db, monkeypatch, 
     assert await db.get(b"k") == b"1" and not threaded
 
 
+@pytest.mark.parametrize(
+    ("method", "options"), [("put_many", {}), ("put_many", {"atomic": False, "bulk": True}), ("update", {})]
+)
+async def test_a_cancelled_write_that_waits_for_its_generator_delays_and_overtakes_no_call(db, method, options):
+    entered, released = threading.Event(), threading.Event()
+
+    def pairs():
+        yield b"k", b"1"
+        entered.set()
+        assert released.wait(60)
+        yield b"late", b"1"
+
+    task = asyncio.create_task(getattr(db, method)(pairs(), **options))
+    try:
+        await async_until(entered.is_set)
+        task.cancel()
+        await asyncio.wait([task])
+        async with asyncio.timeout(20):
+            assert await db.get(b"007") == ROWS[b"007"]
+            await db.put(b"k", b"2", sync=True)
+    finally:
+        released.set()
+    await asyncio.to_thread(db._host.pool.shutdown)
+    assert [db._target.get(key) for key in (b"k", b"late")] == [b"2", None]
+
+
 async def test_a_cancelled_read_delays_no_write(db, monkeypatch):
     await db.put(b"large", LARGE)
     async with cancelled_on_its_thread(db, monkeypatch, db.get(b"large")):
