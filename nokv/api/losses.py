@@ -6,8 +6,7 @@ snapshot. Writes of claimed keys wait until the call has ended. This is TiKV's p
 differences:
 
 - A claim only advises. The commit is checked as always, so a claim that is lost, ignored or late costs an attempt and
-no
-  correctness. It therefore needs neither a log nor replication, and may simply expire.
+  no correctness. It therefore needs neither a log nor replication, and may simply expire.
 - Each claim has a *rank*, which is the time at which its call first asked for priority. Everything that the call writes
   has that rank, and waits only for claims of a lower one. Waits thus cannot form a cycle, as in wound-wait
   (Rosenkrantz, Stearns and Lewis, 1978).
