@@ -23,8 +23,9 @@ from nokv.cluster.mvcc.requests import (
 )
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.cluster.raftstore.options import StoreOptions
+from nokv.cluster.raftstore.replica import step_queue
 from nokv.cluster.raftstore.replica.step_queue import StepQueue
-from nokv.errors import KeyLocked
+from nokv.errors import KeyLocked, PreconditionFailed
 from tests.counts import sampled
 from tests.support.steps import packed_step
 from tests.unit.cluster.raftstore.sim import Sim
@@ -36,6 +37,12 @@ CALLERS = 6
 
 Call = Generator[tuple[bool, bytes, int], Any, None]
 """A generator that yields (write, commands, read_ts) and is sent the results."""
+
+
+@pytest.fixture(autouse=True)
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Few leaders last for two seconds here, so with the usual grace the locks of dead clients would hardly expire."""
+    monkeypatch.setattr(step_queue, "NEW_LEADER_GRACE_NS", 200_000_000)
 
 
 class Bank:
@@ -135,6 +142,11 @@ class Caller:
             except StopIteration:
                 self.call = None
                 return
+        elif self.answer and isinstance(self.answer[0][0], PreconditionFailed):
+            # Locks and elections have held a read up until the safe point passed it. No retry can succeed.
+            assert "is too old" in str(self.answer[0][0])
+            self.call = None
+            return
         elif not self.answer and self.at is not None and self.at[0].alive and self.at[0].host is self.at[1]:
             return  # the request is still in flight
         self._ask()
