@@ -28,7 +28,7 @@ FOUND_BY: dict[int, str] = {
     799120346: "the simulator stopped a member although a copy had just replaced another one",
 }
 """Seeds that once found a bug in the product or the simulator, with a description of that bug."""
-SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(1)}
+SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(4, 5)}
 """Seeds that are known to find these mutants quickly. The full search is a long test."""
 
 
@@ -94,9 +94,9 @@ def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["control", "--seeds", "3:4", "--twice"]) == 0
     out = capsys.readouterr().out
     assert "1 seeds, 0 violations" in out and "service back" in out and "faults injected: " in out
-    assert main(["control", "--seeds", "0:1", "--mutant", "take_beyond_fence"]) == 1
+    assert main(["control", "--seeds", "2:3", "--mutant", "take_beyond_fence"]) == 1
     out = capsys.readouterr().out
-    assert "replay: python -m tests.sim control --seeds 0:1 --mutant take_beyond_fence" in out
+    assert "replay: python -m tests.sim control --seeds 2:3 --mutant take_beyond_fence" in out
 
 
 def test_every_planted_bug_replaces_something_that_exists() -> None:
