@@ -144,8 +144,8 @@ class RegionStore:
 
     @property
     def has_waiting_requests(self) -> bool:
-        """True if a request may be waiting for a tick to answer it."""
-        return self.watchers.has_waiters or self.replicas.rounds.has_waiters
+        """True if a request may be waiting for a tick to answer it, or the clean-up of a commit for one to send it."""
+        return self.watchers.has_waiters or self.replicas.rounds.has_waiters or self.cleanup.has_piggybacks
 
     def check(self) -> None:
         """Test the invariants of the parts. The simulators call this after every step."""

@@ -183,7 +183,7 @@ async def outcomes_stay_for_the_last_key(stage):
     await asyncio.sleep(1)
     assert stage.locks() == [A] and sum(is_outcome(record) for _, record in lock_records(stage)) == 3
     cleanup.take = take
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0.6)  # two rests of the idle store, and the wait of the last steps for an entry to share
     assert not lock_records(stage)
 
 

@@ -184,6 +184,10 @@ class CommitCleanup:
                 else:
                     self._refused(piggyback, decode_answer(result))
 
+    @property
+    def has_piggybacks(self) -> bool:
+        return bool(self._piggybacks)
+
     def tick(self) -> None:
         """Send the piggybacks that have waited long enough."""
         for region_id in list(self._piggybacks):
