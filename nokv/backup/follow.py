@@ -51,7 +51,7 @@ CHAIN_BYTES_MIN = 256 << 20
 """A new base also begins when the changes reach this size or the size of the base's rows, whichever is larger."""
 BACKLOG_BYTES_MIN = 64 << 20
 """A recording that is behind is replaced once its unread changes exceed this size and the size of the base's rows."""
-RECOVERY_S = 60.0
+RECOVERY_S = 300.0
 OVERDUE_FACTOR = 4
 """A base that is merely due waits for RECOVERY_S after a stall, unless the chain is this many times too long."""
 RECORDINGS_MAX = 2
