@@ -13,6 +13,7 @@ from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import PreconditionFailed
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR
+from tests.sim.control.transport import LATE_S_MAX
 from tests.sim.seeds import first_found
 from tests.sim.test_outages import restart
 from tests.sim.values import Violation
@@ -108,7 +109,9 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
                 await retire_store(admin, spare.node_id)
         else:
             assert not await retire_unless_back(admin, spare.node_id)
-        await asyncio.sleep(2)  # A removed store would stop at its next heartbeat.
+        # A removed store would stop at its next heartbeat. Those from the time of the cut may still arrive, and would
+        # make the store seem to run after its death.
+        await asyncio.sleep(LATE_S_MAX)
         assert spare.serves
 
         spare.kill()
