@@ -6,6 +6,7 @@ import hashlib
 from dataclasses import dataclass
 
 from nokv._ext.cluster.mvcc import Lifetimes, pack_pairs_for_digest
+from nokv.cluster.keyspace import HISTORY_KEY
 from nokv.cluster.mvcc import MvccReader
 from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.mvcc.view import ReadView
@@ -40,8 +41,9 @@ def region_digest(view: ReadView, region: Region, max_ts: int) -> RegionDigest:
             start, region.end_key, bytes_max=_PAGE_BYTES, committed_only=True, families=True, lifetimes=lifetimes
         )
         state.update(pack_pairs_for_digest(pairs))
-        keys += len(pairs)
-        size += sum(len(key) + len(value) for key, value in pairs)
+        sizes = [len(key) + len(value) for key, value in pairs if key != HISTORY_KEY]  # No program has written it.
+        keys += len(sizes)
+        size += sum(sizes)
         if pairs:
             start = pairs[-1][0] + b"\x00"
     return RegionDigest(f"sha256:{state.hexdigest()}", keys, size)
