@@ -49,7 +49,6 @@ BY_SCENARIO = {
         "engine/tools/repair.py:_Repair._keep_damaged_current:1",
         "engine/tools/repair.py:_Repair._move_away:1",
         "engine/tools/repair.py:_Repair._replace_log:1",
-        "engine/tools/repair.py:_Repair.run:1",
         "engine/tools/repair.py:_Repair.run:2",
     ],
     "store": [
@@ -122,6 +121,7 @@ NOT_NEEDED = {
     "backup/building.py:building:1": "The same folder is synced again before the restore returns.",
     "engine/tools/repair.py:_Repair._move_away:2": MOVED,
     "engine/tools/repair.py:_Repair._replace_log:2": MOVED,
+    "engine/tools/repair.py:_Repair.run:1": "The record of the history syncs the same folder before a file is moved.",
     "engine/tools/repair.py:_Repair.run:3": MOVED,
     "env/files.py:OsFiles.open_log:1": "The log syncs a recycled file again with its header, before it uses it.",
     "gateways/etcd/member/snapshots.py:_Staging._sync:1": EARLY,

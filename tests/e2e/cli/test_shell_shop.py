@@ -9,14 +9,15 @@ import pytest
 
 import nokv
 from examples.shop.shop import Order, Shop
+from nokv.admin.core.system import connect_admin
+from nokv.api.hints import Target
+from nokv.cluster.clients.store import StoreCalls
 from nokv.dashboard.client import POLL_S, Watcher
-from nokv.dashboard.responses import Responses
 from nokv.errors import NotSupported
 from scripts.dev.record_shell import BLOCK, PAGE
 from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.e2e.cli.test_shell_session import typed
 from tests.e2e.helpers.commands import call, ok
-from tests.support.admin import AdminClient
 from tests.support.knobs import knobs
 from tests.unit.cli.test_du import SAMPLED, fill, sizes
 
@@ -47,12 +48,10 @@ def test_the_recorded_session(tmp_path, address):
 
 
 async def _dashboard_shows(address, bound):
-    responses = Responses()
-    watcher = Watcher(responses, None, lambda: 1)
-    watcher.expect("coordinator", 0, address)
+    watcher = Watcher(connect_admin([address]), None, Target())
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
-        polling = group.create_task(watcher.run())
-        while bound not in [route.start for route in responses.routes]:
+        polling = group.create_task(watcher.run(lambda: None))
+        while bound not in [row.route.start for row in watcher.responses.rows]:
             await asyncio.sleep(POLL_S)
         polling.cancel()
 
@@ -81,8 +80,8 @@ def test_regions_and_sizes_honour_families(address, monkeypatch):
         db.family("media").put_many((b"photo:%d" % number, b"") for number in range(50))
         assert sizes(*at, "--family", "media") == pytest.approx({"photo:": 10_000_000}, rel=0.2)
 
-    def earlier_release(*_):
+    async def earlier_release(*_):
         raise NotSupported("unknown method")
 
-    monkeypatch.setattr(AdminClient, "usage", earlier_release)
+    monkeypatch.setattr(StoreCalls, "usage", earlier_release)
     assert sizes(*at, "--family", "other") == {"log/": truth["log/"]}

@@ -21,6 +21,7 @@ from nokv.admin.maintenance.leader import route_of, with_leader
 from nokv.admin.maintenance.merge import merge_regions, regions_at
 from nokv.admin.maintenance.truth import read_truth
 from nokv.client import AsyncClusterClient
+from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.cluster.mvcc import FAMILY_WRITE
 from nokv.cluster.mvcc.requests import (
@@ -32,7 +33,6 @@ from nokv.local.first_start import first_start
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
-from tests.support.admin import AdminClient
 from tests.support.waiting import async_until, until, until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -237,15 +237,15 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
             db.compact()
         ok("region", "split", "--key", "a", *where)
         region_id = connect_admin(coordinators).run(route_of, b"k")[0].region_id
-        merge, refusals = AdminClient.merge_regions, [nokv.errors.PreconditionFailed("a member lags behind")]
+        merge, refusals = StoreCalls.merge_regions, [nokv.errors.PreconditionFailed("a member lags behind")]
 
-        def merge_after_a_refusal(*arguments):
+        async def merge_after_a_refusal(*arguments):
             """A real member cannot be made to lag at just this step. The repeated merge is real."""
             if refusals:
                 raise refusals.pop()
-            return merge(*arguments)
+            return await merge(*arguments)
 
-        monkeypatch.setattr(AdminClient, "merge_regions", merge_after_a_refusal)
+        monkeypatch.setattr(StoreCalls, "merge_regions", merge_after_a_refusal)
         ok("region", "move", region_id, 2, 3, 4, *where)
         assert "the region is copied in parts" in ok("root", "log", *where)
         (moved,) = until(

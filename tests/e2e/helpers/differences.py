@@ -7,6 +7,7 @@ of the table, the experiments that show it, with the outcome in a directory and 
 import os
 import pickle
 from datetime import timedelta
+from unittest import mock
 
 import nokv
 from nokv import Closed, Conflict, Forked, NotFound, NotSupported, UsageError
@@ -133,6 +134,12 @@ def in_batch(use):
     return experiment
 
 
+def beyond_the_limit_of_keys(db):
+    """The real limit would take a directory too long."""
+    with mock.patch("nokv.client.arguments.TRANSACTION_KEYS_MAX", 19_999), db.transaction() as txn:
+        txn.put_many({b"x%d" % number: b"" for number in range(20_000)})
+
+
 def reserved_name(db):
     found = db.family("lock", create=True).id < 16
     if not found:
@@ -185,6 +192,7 @@ DIFFERENT = {
         (lambda db: db.get(bytes(70_000)), None, UsageError),
         (lambda db: db.count(bytes(70_000)), 2, UsageError),
     ],
+    "largest transaction, batch or atomic `put_many`": [(beyond_the_limit_of_keys, None, UsageError)],
     "a key that a transaction has read is written again with the same value": [
         (racing(b"a", [b"2", b"1"], b"z"), Conflict, None)
     ],
