@@ -152,7 +152,7 @@ def test_disks_addresses_and_stores(guide: Guide) -> None:
     guide.words["10.0.0.3:20160"] = guide.words["10.0.0.4:20160"]
     guide.wait_replicas(1, 2, 3)
     guide.check()
-    assert "store-3" in guide.follow("What is wrong?")[0]
+    assert "store-3" in guide.follow("Clusters that are not sites")[0]
     for store_id in (1, 2):  # the section "A restart"
         guide.cluster.stop(f"store-{store_id}")
         guide.cluster.start(f"store-{store_id}")
