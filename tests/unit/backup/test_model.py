@@ -13,6 +13,7 @@ import pytest
 
 import nokv
 from nokv.backup import changes, create, upload
+from nokv.backup.background import Ports
 from nokv.backup import prune as pruning
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
@@ -146,8 +147,9 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
     monkeypatch.setattr(changes, "RUNS_MAX", rng.choice([3, 32]))
     monkeypatch.setattr(changes, "RANGE_ROWS_MAX", rng.choice([4, 2048]))
     real_ns, clock = time.time_ns, {"ahead_ns": 0}
-    for module in (upload, create):
-        monkeypatch.setattr(module, "time", SimpleNamespace(time_ns=lambda: real_ns() + clock["ahead_ns"]))
+    monkeypatch.setattr(create, "time", SimpleNamespace(time_ns=lambda: real_ns() + clock["ahead_ns"]))
+    wrong_clock = SimpleNamespace(time_ms=lambda: create.time.time_ns() // 1_000_000)
+    monkeypatch.setattr(upload, "Ports", lambda: Ports(wrong_clock))
     data, moments, flipped, written, given_up = {}, {}, set(), {}, set()
 
     def process(depth):
