@@ -80,6 +80,17 @@ EXCERPTS = {
 }
 HEADLINES = [
     Headlines(
+        ["what programs call", "rate", "with ten times the data"],
+        {
+            "the guide's recipes for an index, a queue and a time series, beside SQLite": [
+                Excerpt(part, "geometric mean") for part in ("applications", "applications-large")
+            ],
+            "typed views, transactions, counters and asyncio, beside the better of LMDB and SQLite": [
+                Excerpt(part, "geometric mean") for part in ("interfaces", "interfaces-large")
+            ],
+        },
+    ),
+    Headlines(
         ["the library", "gets", "loads", "size on disk"],
         {
             "default options, beside RocksDB with all data in its cache": _means(
