@@ -13,8 +13,8 @@ import pytest
 
 import nokv
 from nokv.backup import changes, create, upload
-from nokv.backup.background import Ports
 from nokv.backup import prune as pruning
+from nokv.backup.background import Ports
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
 from nokv.backup.prune import prune
