@@ -16,11 +16,12 @@ from nokv.admin.promotion.original import keep_original
 from nokv.cluster.keyspace import AREA_END, RESERVED
 from nokv.cluster.mvcc import steps
 from nokv.cluster.mvcc.range_steps import lock_ranges
+from nokv.cluster.raftstore.data.outdated import OutdatedRange, OutdatedRanges
 from nokv.cluster.raftstore.data.views import region_view
-from nokv.cluster.raftstore.meta.localmeta import LocalMeta
+from nokv.cluster.raftstore.meta.localmeta import ApplyState, LocalMeta
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.rpc.region import Peer, Region
+from nokv.rpc.region import Peer, Region, RegionState
 from tests.e2e.helpers.commands import call, ok
 
 LATER_MS = 1 << 45
@@ -103,6 +104,18 @@ def test_keys_that_the_store_has_given_away(data: str, has_original: bool) -> No
         found, result = collapsed(data, "--partial")
         assert found == {b"a": b"new", b"m": b"old"}
     assert result["may_lack_writes"] is True and result["left_out"]
+
+
+def test_a_copy_that_waits_for_its_deletion_keeps_its_timestamp(data: str) -> None:
+    with serving(data) as db, db.write_batch() as batch:
+        steps.commit_at_once(db, batch, [(b"a", b"new")], start_ts=10, commit_ts=11, collected_ts=0)
+        meta = LocalMeta(db)
+        (region,) = meta.regions()
+        meta.put_region(batch, replace(region, state=RegionState.TOMBSTONE))
+        OutdatedRanges(db, meta).plan(added=[OutdatedRange(region, ApplyState(max_ts=11))]).add_to(batch)
+    found, result = collapsed(data)
+    assert found == {**PLAIN, b"a": b"new"}
+    assert result["timestamp"] == 11 and result["may_lack_writes"] is True
 
 
 def test_a_promoted_family_cannot_be_left_behind_later(data: str) -> None:

@@ -175,10 +175,11 @@ def replay_logs(db: DB, store_id: int) -> Replayed:
     is_intact = all(state is not None and log_end(log, region_id, state) for region_id, state in states.items())
     all_keys = Region(0, start_key=b"", end_key=b"")
     replayed = _Replay(db, log, store_id, wanted=[all_keys]).run(before)
-    outdated = [left.region for left in OutdatedRanges(db, meta)]
-    regions = [*(region for region, _ in replayed), *outdated]
+    outdated = list(OutdatedRanges(db, meta))
+    regions = [*(region for region, _ in replayed), *(left.region for left in outdated)]
     has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
-    max_ts = max((applier.state.max_ts for _, applier in replayed), default=0)
+    last_states = [*(applier.state for _, applier in replayed), *(left.state for left in outdated)]
+    max_ts = max((state.max_ts for state in last_states), default=0)
     has_lost_data = not is_intact or bool(outdated or meta.lost_replicas())
     return Replayed(regions, max_ts, was_alone=not has_others and not has_lost_data)
 
