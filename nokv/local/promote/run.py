@@ -18,7 +18,9 @@ store first started (promotion/original.py).
 
 from __future__ import annotations
 
+import json
 import math
+import operator
 import os
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -630,6 +632,7 @@ class MigrationRun:
 
         with self._stage("leave", f"drain and remove store-{store_id}"):
             await self.retrying(drain)
+            await self.retrying(self._await_handover)
             self.failpoints.hit("drained")
             with self.running.locked(wait=True):
                 self.running.stop_all()
@@ -637,6 +640,21 @@ class MigrationRun:
                 self.running.save()
             await self.retrying(retire)
             self.summary.facts["membership_after"] = await self._membership()
+
+    async def _await_handover(self) -> None:
+        """Give the drained source time to delete its copy, which it does once the other stores have confirmed theirs.
+
+        If they do not confirm in time, the directory keeps that copy beside the original.
+        """
+        if self._source is None or not self._source.is_running:
+            return
+        store = self.admin.store(self._source.address)
+
+        async def has_data() -> bool:
+            counts = json.loads((await store.stats()).json)["store"]
+            return bool(counts["regions"] or counts["outdated_ranges"])
+
+        await self.admin.observe(has_data, operator.not_, wait_s=self.wait_s)
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def finish(self) -> None:
