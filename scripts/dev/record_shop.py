@@ -22,10 +22,11 @@ REPORT = """
 import select, sys, nokv
 with nokv.connect(sys.argv[1]) as db, db.snapshot() as snapshot:
     snapshot.family("orders").count()
-    takings = db.family("takings")
+    takings = db.family("takings").typed(key=(str, int), value=int)
+    key = min(takings)
     print("ready", flush=True)
     while not select.select([sys.stdin], [], [], 0.005)[0]:
-        takings.get(b"tea")
+        takings[key]
 """
 """A client that holds a snapshot and reads one key again and again, until its standard input is closed."""
 

@@ -40,7 +40,7 @@ def test_the_recorded_session(tmp_path, address):
         [(number, order)] = Shop(db).orders_of("ada").items()
         assert order == Order(customer="ada", item="tea", cents=450) and not Shop(db).orders_of("adda")
     assert f'put ("ada", UUID("{number}"))' in arrival and f'del ("adda", UUID("{number}"))' in arrival
-    assert re.search(r"(?m)^read .* report.py.* takings: tea", trouble), trouble
+    assert re.search(r'(?m)^read .* report.py.* takings: \("tea", \d+\)', trouble), trouble
     assert re.search(r"(?m)^media .*\n  photo: +~100 +~20.0 MB", trouble), trouble
     assert re.search(r"(?m)^snapshot .* report.py", trouble), trouble
     watchers = json.loads(ok("blockers", "--json", "--db", address))["watchers"]
