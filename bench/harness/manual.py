@@ -72,6 +72,11 @@ def _means(table: str, *columns: str) -> list[Excerpt]:
     return [Excerpt("real", "geometric mean", column, table) for column in columns]
 
 
+def _sizes(part: str, row: str) -> list[Excerpt]:
+    """Return a row of a part, and the same row with ten times the data."""
+    return [Excerpt(part, row), Excerpt(f"{part}-large", row)]
+
+
 EXCERPTS = {
     "cold": Excerpt("cold"),
     "shared": Excerpt("shared", r"(get|put|read and write.*) \| 16 ", r"(?!processes).*"),
@@ -82,12 +87,14 @@ HEADLINES = [
     Headlines(
         ["what programs call", "rate", "with ten times the data"],
         {
-            "the guide's recipes for an index, a queue and a time series, beside SQLite": [
-                Excerpt(part, "geometric mean") for part in ("applications", "applications-large")
-            ],
-            "typed views, transactions, counters and asyncio, beside the better of LMDB and SQLite": [
-                Excerpt(part, "geometric mean") for part in ("interfaces", "interfaces-large")
-            ],
+            "the recipes beside SQLite: the geometric mean of their steps": _sizes("applications", "geometric mean"),
+            "the recipes beside SQLite: averaging a time series": _sizes("applications", "series: mean"),
+            "a view of dataclasses beside LMDB: get": _sizes("interfaces", "dataclass: get"),
+            "a view of dataclasses beside LMDB: put": _sizes("interfaces", r"dataclass: put \|"),
+            "a view of dataclasses beside LMDB: scan of 20": _sizes("interfaces", "dataclass: scan of 20"),
+            "asyncio beside blocking calls of LMDB: get": _sizes("interfaces", "asyncio: get"),
+            "asyncio beside blocking calls of LMDB: put": _sizes("interfaces", "asyncio: put"),
+            "asyncio beside blocking calls of LMDB: scan of 20": _sizes("interfaces", "asyncio: scan of 20"),
         },
     ),
     Headlines(
