@@ -200,7 +200,7 @@ def main() -> None:
     with multiprocessing.get_context("spawn").Pool(options.clients) as pool:
         for work in options.works:
             print(report(pool, work, options), end="\n\n", flush=True)
-    print(machine())
+    print(f"{machine()} Runs: {options.runs}.")
 
 
 if __name__ == "__main__":

@@ -204,7 +204,7 @@ def main() -> None:
         for row in rounds[0]["NoKV"]
     )
     title = f"{int(RECORDS * arguments.scale):,} records of {VALUE_BYTES:,} bytes"
-    text = f"{markdown([title, *STORES], rows)}\n\n{machine()}"
+    text = f"{markdown([title, *STORES], rows)}\n\n{machine()} Rounds: {arguments.rounds}."
     print(text)
     if arguments.publish:
         publish("steady", text)
