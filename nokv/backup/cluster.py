@@ -21,6 +21,7 @@ from nokv.client.routing.routes import Route
 from nokv.cluster.keyspace import HISTORY_KEY
 from nokv.engine.directory.history import Identity, decode_identity
 from nokv.errors import Busy, NoKVError
+from nokv.rpc.cluster import founded_ms
 from nokv.rpc.region import EPOCH_JUMP, Region
 from nokv.rpc.tls import load_tls
 
@@ -82,6 +83,7 @@ class ClusterReader:
             raise
         self.families = directory_ids(self.catalog.ids)
         self.name = name_of_cluster(store.client)
+        self.founded_ms = founded_ms(store.client.cluster.value) if self.regions else 0
         recoveries = max(
             (min(one.epoch.version, one.epoch.conf_version) // EPOCH_JUMP for one in self.regions), default=0
         )

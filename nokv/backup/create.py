@@ -162,6 +162,7 @@ def upload_cluster(upload: Upload, cluster: ClusterReader) -> Created:
     upload.add_rows(cluster.families, Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS), cluster.estimate_bytes)
     cluster.check_not_recovered()
     seen = Sighting("cluster", cluster.identity, physical_ms(cluster.timestamp), cluster.seed, cluster.seen.digest)
+    seen = seen._replace(founded_ms=cluster.founded_ms)
     return upload.commit(seen, _now_ms(), cluster_now=now, keys=cluster.seen.keys)
 
 

@@ -49,6 +49,7 @@ class Sighting(NamedTuple):
     data_ms: int
     seed: Identity | None = None  # the directory from which a cluster has grown
     digest: str = ""
+    founded_ms: int = 0  # all timestamps of a cluster are later than this
     has_lost_writes: bool = False  # a follower has seen that it lacks writes that it had before
     read_position: int = 0  # that follower has read the source up to here, but may not have stored it all yet
     checksum: int = 0  # as in `Lineage`
@@ -280,7 +281,7 @@ class Histories:
                 return parent.id, parent.lineage.forks
             return self._fork(parent, seen, "recovery", position=parent.backups[-1].position, start=0)
         earlier = self.get(EARLIER)
-        if earlier and earlier.is_earlier and earlier.backups[-1].source == seen.kind and not identity.branches:
+        if earlier and earlier.is_earlier and _may_have_stored(earlier, seen):
             return EARLIER, ()
         if seen.seed is not None:
             return self._place_directory(seen._replace(identity=seen.seed, has_lost_writes=False))
@@ -298,8 +299,8 @@ class Histories:
             return history.backups[-1].source == "directory" and history.lineage.incarnation == identity.incarnation
 
         def has_place(history: History) -> bool:
-            # An earlier release has named a directory by its location too, but cannot have met one with an id.
-            is_known = not (history.is_earlier and identity.database)
+            # An earlier release has named a directory by its location too, but not since that has branched.
+            is_known = not (history.is_earlier and identity.branches)
             is_directory = history.backups[-1].source == "directory"
             return is_here(history) or (is_known and is_directory and history.lineage.location == identity.location)
 
@@ -362,13 +363,9 @@ class Histories:
             return self.get(branch.parent)
         same = [one for one in self.all if one.lineage.location == branch.parent]
         same = same or [one for one in self.all if one.lineage.database == branch.database != 0]
-        if not same and branch.reason in _IN_PLACE:  # A repair may not know the id, and earlier releases have none.
-            same = [
-                one
-                for one in self.all
-                if (one.is_earlier or one.lineage.location == identity.location)
-                and not (branch.database and one.lineage.database)
-            ]
+        if not same and branch.reason in _IN_PLACE and not branch.database:
+            # A repair may not know the id, and the databases of earlier releases have none.
+            same = [one for one in self.all if one.is_earlier or one.lineage.location == identity.location]
         current = self.current()
 
         def nearness(one: History) -> tuple[bool, ...]:
@@ -390,13 +387,24 @@ class Histories:
 
 def _may_be_of(history: History, identity: Identity) -> bool:
     """Return True if a history may be that of this directory, although one of them has no id."""
+    first_id = identity.branches[0].database if identity.branches else identity.database
+    if first_id:  # It is newer than the releases without histories, and all its backups have recorded its id.
+        return False
     if identity.branches:  # Only a follower of an earlier release can have stored it without its id.
         return history.is_earlier and identity.branches[-1].start < history.tip.position <= identity.position
-    if identity.database:
-        return history.is_earlier
     # A program of an earlier release may have dropped the id from the manifest.
     lineage = history.lineage
     return not lineage.database or (lineage.location, lineage.incarnation) == (identity.location, identity.incarnation)
+
+
+def _may_have_stored(earlier: History, seen: Sighting) -> bool:
+    """Return True if the newest backup of an earlier release may be one of this cluster or etcd.
+
+    Those releases gave a database no id, and recorded no seed. Unlike etcd, a cluster can be read at a past time."""
+    newest = earlier.backups[-1]
+    if newest.source != seen.kind or seen.identity.database or seen.seed is not None:
+        return False
+    return seen.founded_ms <= newest.data_ms if seen.kind == "cluster" else newest.position <= seen.identity.position
 
 
 def _is_elsewhere(identity: Identity, history: History) -> bool:

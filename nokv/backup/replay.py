@@ -128,6 +128,8 @@ def locate(
         source = of_history[0] if source is None and len(set(of_history)) == 1 else source
         histories = read_histories(storage, catalog, choose_source(catalog, storage.name, source))
         point = _in_histories(storage, catalog, histories, history_id, at, is_named=source is not None)
+    elif history_id is not None:
+        raise UsageError("--backup excludes --history")
     else:
         chosen = choose_by_id(catalog, storage.name, backup_id)
         histories = read_histories(storage, catalog, catalog.sources().get(chosen.name, []))

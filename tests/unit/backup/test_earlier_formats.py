@@ -5,7 +5,7 @@ import json
 import shutil
 import subprocess
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -13,9 +13,11 @@ import pytest
 import nokv
 from nokv.admin.promotion.init import init
 from nokv.backup.create import create_from_open_directory
-from nokv.backup.listing import BackupFile
+from nokv.backup.history import Histories, History, Sighting, Tip
+from nokv.backup.listing import EARLIER, Backup, BackupFile
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
+from nokv.engine.directory.history import Identity
 from nokv.env.whole import json_checksum
 from tests.e2e.helpers.commands import ok
 from tests.support.archives import extract
@@ -87,3 +89,43 @@ def test_an_old_backup_of_a_promoted_directory_can_be_promoted_again(tmp_path):
     restore(folder.parent, tmp_path / "again")
     assert ok("digest", "--workdir", tmp_path / "again") == before
     assert init(str(tmp_path / "again")).outcome == "promoted"
+
+
+@pytest.mark.parametrize("repaired_at", [None, "start", "end"])
+def test_a_new_database_does_not_continue_the_backups_of_release_0_9_0(tmp_path, repaired_at):
+    extract(RELEASED / "61831c5a" / "directory_backup.tar.xz", tmp_path)
+    place, data = tmp_path / "directory_backup", tmp_path / "data"
+    old = restore(place, tmp_path / "before")
+    for moment, count in (("start", 1), ("end", old.position)):
+        with nokv.open(data) as db:
+            db.put_many((b"%d" % number, b"unrelated") for number in range(count))
+        if moment == repaired_at:
+            (data / "CURRENT").unlink()
+            nokv.repair(data)
+    new = create_from_open_directory(data, place, source=old.name).backup
+    assert new.position > old.position and old.id in prune(place, keep_last=1).kept
+    with pytest.raises(nokv.PreconditionFailed, match="several databases"):
+        restore(place, tmp_path / "after")
+    assert restore(place, tmp_path / "after", history=EARLIER) == old
+
+
+@pytest.mark.parametrize(
+    ("kind", "identity", "facts", "continues"),
+    [
+        ("directory", Identity(position=200), {}, True),
+        ("cluster", Identity(position=200), {"founded_ms": 5}, True),
+        ("cluster", Identity(position=50), {"founded_ms": 5}, True),  # a backup with --at
+        ("cluster", Identity(position=200), {"founded_ms": 15}, False),
+        ("cluster", Identity(7, position=200), {"seed": Identity(7, position=5)}, False),
+        ("cluster", Identity(position=200), {"seed": Identity(position=5)}, False),  # 0.9.0 has recorded no seed.
+        ("etcd", Identity(position=200), {}, True),
+        ("etcd", Identity(position=50), {}, False),
+        ("etcd", Identity(7, position=200), {}, False),
+    ],
+)
+def test_which_sources_continue_backups_without_a_history(kind, identity, facts, continues):
+    old = Backup("20260301T143000000Z-abcd0123", 10, kind, (), name="shop", sequence=100, format=3)
+    histories = Histories([History([old], Tip(100, 10, 10))])
+    lineage = histories.place(Sighting(kind, identity._replace(location="somewhere"), 20, **facts))
+    new = replace(old, id="20260302T143000000Z-abcd0123", format=4, history=lineage)
+    assert (lineage.id == EARLIER, len(histories.with_backup(new).current())) == (continues, 1 if continues else 2)

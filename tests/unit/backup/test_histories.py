@@ -84,6 +84,8 @@ def test_two_histories_that_have_gone_on(failed_over):
     assert {row["id"]: row["state"] for row in listed} == dict.fromkeys(ids.values(), "rival")
     assert f"restore of {ids['a']}" in ok("backup", "list", "place")
     assert call("backup", "restore", "place", "--workdir", "c", "--if-missing").returncode == 4
+    with pytest.raises(nokv.UsageError, match="excludes"):
+        restore("place", "c", first.id, history=ids["b"])
     ok("backup", "prune", "place", "--history", ids["a"])
     assert newest() == b"live"
 
