@@ -32,6 +32,7 @@ from nokv.env.platform import LINUX
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import ROOT, call, ok
+from tests.support.following import restored
 from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until, until_resolved
 
@@ -408,6 +409,32 @@ class SiteMachines:
         assert [unit.wait(90) for unit in self._running.values()] == [0] * len(self._running)
 
 
+@contextmanager
+def backups_followed(python: Path | str) -> Iterator[None]:
+    """Run a follower of the site's backups. It must keep running, and at the end its repository has every row."""
+    words = [python, "-P", "-m", "nokv.cli", "backup", "follow", "backups", "--db=site/admin"]
+    log = Path("follower.log")
+    with log.open("w") as errors, subprocess.Popen(words, stderr=errors) as follower:
+        try:
+            until(lambda: follower.poll() is not None or "following" in log.read_text(), "the first base is stored")
+            yield
+            with nokv.connect("site/app", timeout_s=60) as db:
+                mark = os.urandom(16)
+                db.put(b"mark", mark)
+                stored = dict(db.scan())
+
+            def rows_with_mark() -> dict[bytes, bytes] | None:
+                assert follower.poll() is None, log.read_text()
+                rows = {key: value for key, value, _ in restored("backups")["plain"]}
+                return rows if rows.get(b"mark") == mark else None
+
+            found = until(rows_with_mark, "the follower has stored the mark")
+        finally:
+            follower.terminate()
+    assert follower.returncode == 0, log.read_text()
+    assert found == stored
+
+
 @pytest.mark.long(ci=False)
 @pytest.mark.skipif(not LINUX, reason="only Linux has several loopback addresses")
 @pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
@@ -437,8 +464,11 @@ def test_transactions_go_on_through_the_upgrade_of_a_site_and_the_way_back(old: 
 
         coordinators = LocalCluster.load("site/app").coordinator_addresses
         admin = connect_admin(coordinators, load_tls("site/admin"), wait_s=120)
-        with load(old, coordinators, "site/app", "transactions"):
+        with backups_followed(old / "bin/python"), load(old, coordinators, "site/app", "transactions"):
             assert roll(sys.executable, "--machine") == {nokv.__version__}
+        with nokv.connect("site/app", timeout_s=60) as db:
+            db.delete_range(b"", None)  # The next load expects its keys and counters to be new.
+        with backups_followed(sys.executable), load(old, coordinators, "site/app", "transactions"):
             assert roll(old / "bin/python") == {f"{PREVIOUS}.dev0"}
         until(lambda: call("region", "check", "--db=site/admin").returncode == 0, "the replicas are equal")
 
