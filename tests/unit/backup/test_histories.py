@@ -86,7 +86,10 @@ def test_two_histories_that_have_gone_on(failed_over):
     assert call("backup", "restore", "place", "--workdir", "c", "--if-missing").returncode == 4
     with pytest.raises(nokv.UsageError, match="excludes"):
         restore("place", "c", first.id, history=ids["b"])
+    status = "status", "--db", "b", "--backups", "place", "--check"
+    assert (unhealthy := call(*status)).returncode == 1 and ids["a"] in unhealthy.stdout
     ok("backup", "prune", "place", "--history", ids["a"])
+    ok(*status)
     assert newest() == b"live"
 
 

@@ -89,8 +89,9 @@ def _backups(repository: str | None) -> _Backups:
     problems = [] if ages else [f"{repository} holds no backup"]
     for name, follower in followers.items():
         lines.append(f"\nfollower   lag of at most {timedelta(seconds=follower['lag_s'])}, of {name}")
-        if follower["why"]:
+        if follower["why"] and name not in found.rivals:
             problems.append(f"the changes of {name} are not being backed up: {follower['why']}")
+    problems += [f"a restore of {name} needs --history ID, because {why}" for name, why in found.rivals.items()]
     fields: dict[str, object] = {"backup_age_s": ages, "backup_followers": followers}
     return _Backups(fields, "".join(lines) or "\nbackup     none", problems)
 
