@@ -22,6 +22,7 @@ from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.promote.demo import clear, demo
 from nokv.local.promote.demo_data import default_source
 from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 
@@ -51,7 +52,9 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
 
     # Run the demo. However it ends, stop its cluster unless --keep was given, and write the summary.
     summary = Summary("nokv demo", note)
-    job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal(no_tls=True))  # Its data is made up.
+    job = MigrationRun(
+        LocalHost(), base / "data", base / "cluster", summary, MigrationGoal(no_tls=True)
+    )  # Its data is made up.
     job.is_disposable = True
     try:
         with summary.recording_errors():

@@ -6,23 +6,24 @@ in cluster.json, so that their ids and directories are never given to new ones.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from nokv.admin.core.admin import FAILOVER_S, Admin
 from nokv.admin.core.system import connect_admin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster
+from nokv.local.ports import Process
 from nokv.rpc.region import StoreState
 from nokv.rpc.tls import load_tls
 
 __all__ = ["departed", "start_members"]
 
 
-async def departed(admin: Admin, cluster: LocalCluster) -> set[str]:
+async def departed(admin: Admin, meta_roots: Sequence[Process]) -> set[str]:
     """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""
     states = []
-    for record in cluster.role("meta-root"):
+    for record in meta_roots:
         if record.is_running:
             with suppress(NoKVError):
                 states.append(await admin.root(record.address, FAILOVER_S).snapshot(linearizable=False))
@@ -48,7 +49,7 @@ def start_members(cluster: LocalCluster, say: Callable[[str], None]) -> None:
                     with suppress(Unavailable):
                         cluster.wait_ready([record.name])
             more = (
-                connect_admin(tls=load_tls(cluster.client_tls_dir)).run(departed, cluster)
+                connect_admin(tls=load_tls(cluster.client_tls_dir)).run(departed, roots)
                 & {record.name for record in cluster.records}
             ) - left
             if not more:  # The failure has another cause.

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Unpack
 
 import nokv
 from nokv.admin.core.admin import Admin, Settings
 from nokv.admin.core.system import connect_admin
+from nokv.api.hints import Hint, Needs
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
@@ -19,6 +21,7 @@ from nokv.errors import PreconditionFailed
 from nokv.local.cluster import READY_TIMEOUT_S, LocalCluster, ProcessRecord
 from nokv.local.machine import meta_root_spec, plan_machine, planned_meta_roots
 from nokv.local.ports import Process, RootPlace
+from nokv.local.processes import uninterrupted
 from nokv.local.site import Site, load_site, site_locked, write_site
 from nokv.rpc.folder import read_members
 from nokv.rpc.tls import load_tls
@@ -51,6 +54,29 @@ class LocalProcesses:
         with self._cluster.locked(wait=True):
             for name in names:
                 self._cluster.stop(name)
+
+    @property
+    def is_whole_cluster(self) -> bool:
+        return self._cluster.outside is None
+
+    def check_may_restart(self) -> None:
+        cluster = self._cluster
+        cluster.check_has_processes()
+        cluster.check_may_start()
+        if (supervisor := cluster.supervision.supervisor()) is not None and supervisor.prefix != sys.prefix:
+            note = "or restart its supervisor"
+            hint = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note=note)
+            problem = f"the servers of this machine would start from {supervisor.prefix} again"
+            raise PreconditionFailed(problem, hint=hint)
+
+    def locked(self) -> AbstractContextManager[None]:
+        return self._cluster.locked()
+
+    async def restart(self, admin: Admin, name: str) -> None:
+        with uninterrupted():
+            self._cluster.stop(name)
+            self._cluster.start(name, wait=False)
+        await await_ready(admin, self._cluster, [name])
 
 
 class LocalMachine(LocalProcesses):

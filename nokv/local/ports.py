@@ -11,6 +11,7 @@ from nokv.env.ports import Files
 from nokv.local.site import Site
 
 if TYPE_CHECKING:
+    from nokv.admin.core.admin import Admin
     from nokv.engine.db import DB
 
 __all__ = ["MachineFolder", "Process", "Processes", "RootPlace", "SiteFolders"]
@@ -42,6 +43,23 @@ class Processes(Protocol):
 
     async def stop(self, names: Iterable[str]) -> None:
         """Stop the processes in this order. No supervisor starts them again."""
+        ...
+
+    @property
+    def is_whole_cluster(self) -> bool:
+        """True if the cluster has no servers on other machines."""
+        ...
+
+    def check_may_restart(self) -> None:
+        """Raise unless there are processes, and a stopped one would start again with the caller's release."""
+        ...
+
+    def locked(self) -> AbstractContextManager[None]:
+        """Keep other commands from changing the processes during the block. Raise PreconditionFailed if one does."""
+        ...
+
+    async def restart(self, admin: Admin, name: str) -> None:
+        """Stop and start a process inside `locked`, and return when it is ready. An interrupt leaves it running."""
         ...
 
 

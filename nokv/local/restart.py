@@ -5,41 +5,28 @@ Etcd members and the dashboard are not restarted.
 
 from __future__ import annotations
 
-import sys
-
 from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.reports import UpgradeStatus
 from nokv.admin.maintenance.upgrade import prepare_restart, upgrade_status, wait_healthy
-from nokv.api.hints import Hint, Needs
-from nokv.errors import PreconditionFailed
-from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
-from nokv.local.host import await_ready
-from nokv.local.processes import uninterrupted
+from nokv.local.ports import Processes
 
 __all__ = ["rolling_restart"]
 
 ORDER = ("coordinator", "meta-root", "store")
 
 
-async def rolling_restart(admin: Admin, cluster: LocalCluster) -> UpgradeStatus:
+async def rolling_restart(admin: Admin, processes: Processes) -> UpgradeStatus:
     """Restart the processes one at a time, and return their releases. An interrupt leaves them all running."""
-    cluster.check_has_processes()
-    cluster.check_may_start()
-    if (supervisor := cluster.supervision.supervisor()) is not None and supervisor.prefix != sys.prefix:
-        hint = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="or restart its supervisor")
-        raise PreconditionFailed(f"the servers of this machine would start from {supervisor.prefix} again", hint=hint)
-    left = await departed(admin, cluster) if cluster.outside is None else set[str]()
-    roots = {record.id: record.address for record in cluster.role("meta-root") if record.name not in left}
+    processes.check_may_restart()
+    left = await departed(admin, processes.role("meta-root")) if processes.is_whole_cluster else set[str]()
+    roots = {record.id: record.address for record in processes.role("meta-root") if record.name not in left}
     await upgrade_status(admin, roots)  # fail at once if the cluster is down
-    with cluster.locked():
-        for name in [record.name for role in ORDER for record in cluster.role(role) if record.name not in left]:
+    with processes.locked():
+        for name in [record.name for role in ORDER for record in processes.role(role) if record.name not in left]:
             for warning in await prepare_restart(admin, name, roots):
                 admin.say(warning)
             admin.say(f"restarting {name}")
-            with uninterrupted():
-                cluster.stop(name)
-                cluster.start(name, wait=False)
-            await await_ready(admin, cluster, [name])
+            await processes.restart(admin, name)
         await wait_healthy(admin, roots)
     return await upgrade_status(admin, roots)

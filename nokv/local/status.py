@@ -63,7 +63,7 @@ async def folder_status(
 
     # 1. Leave out the processes that were removed from a local cluster. There can be none while all of them run.
     is_whole = local.outside is not None or all(record.is_running for record in local.records)
-    left = set[str]() if is_whole else await departed(admin, local)
+    left = set[str]() if is_whole else await departed(admin, local.role("meta-root"))
     members = [record for record in local.records if record.name not in left]
 
     # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.

@@ -52,10 +52,12 @@ class Supervisor:
         cluster: LocalCluster,
         on_restart: Callable[[str], None] = lambda _name: None,
         say: Callable[[str], None] = lambda _line: None,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._cluster = cluster
         self._on_restart = on_restart
         self._say = say
+        self._monotonic = monotonic
         self._lock = threading.Lock()  # guards the cluster's records, _held and restarts
         self._held: set[str] = set()  # the processes that `kill` keeps down
         self._stop = threading.Event()
@@ -90,7 +92,7 @@ class Supervisor:
         return [record for record in started if processes.wait_gone(record.pid, record.identity, 0.0)]
 
     def _restart(self, record: ProcessRecord) -> None:
-        now = time.monotonic()
+        now = self._monotonic()
         recent = [then for then in self._restart_times.get(record.name, ()) if now - then < RESTARTS_WINDOW_S]
         if len(recent) >= RESTARTS_MAX:
             raise Unavailable(
@@ -133,7 +135,7 @@ class Supervisor:
         except NoKVError as error:
             self.check()
             disturbed = len(self.restarts) > self._restarts_before
-            if not disturbed and time.monotonic() > self._last_restart + AFTERMATH_S:
+            if not disturbed and self._monotonic() > self._last_restart + AFTERMATH_S:
                 raise
             if not isinstance(error, Disturbed):
                 self._say(f"resuming after: {error}")

@@ -6,7 +6,6 @@ its cluster, the original stays until the user deletes the directory, because th
 
 from __future__ import annotations
 
-import os
 import stat
 from contextlib import suppress
 
@@ -16,7 +15,7 @@ from nokv.engine.directory.mode import SEEDED
 from nokv.engine.tools.destroy import remove_database
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import PARTIAL, in_the_way
-from nokv.env.ports import Files
+from nokv.env.ports import Executor, Files
 
 __all__ = ["has_original", "keep_original", "open_original", "remove_original"]
 
@@ -24,12 +23,13 @@ FOLDER = f"{PARTIAL}original"
 """The prefix shows that NoKV has made the folder. Its content is that of any other database."""
 
 
-def keep_original(workdir: str) -> None:
+def keep_original(workdir: str, files: Files | None = None, executor: Executor | None = None) -> None:
     """Make the checkpoint of a seed that no store has served, in place of an earlier one."""
     path = f"{workdir}/{FOLDER}"
-    with open_seed(workdir, SEEDED, OsFiles()) as db:
-        remove_original(workdir, OsFiles())
-        if os.path.lexists(path):
+    files = files if files is not None else OsFiles()
+    with open_seed(workdir, SEEDED, files, executor) as db:
+        remove_original(workdir, files)
+        if file_mode(files, path):
             raise in_the_way(path)
         db._write_checkpoint(path)
 
@@ -38,8 +38,8 @@ def has_original(workdir: str, files: Files) -> bool:
     return files.exists(f"{workdir}/{FOLDER}/CURRENT")
 
 
-def open_original(workdir: str) -> nokv.DB:
-    return nokv.open(f"{workdir}/{FOLDER}", create=False, read_only=True)
+def open_original(workdir: str, files: Files | None = None) -> nokv.DB:
+    return nokv.open(f"{workdir}/{FOLDER}", create=False, read_only=True, files=files)
 
 
 def remove_original(workdir: str, files: Files) -> None:

@@ -2,4 +2,5 @@
 
 This package combines the single steps of `nokv.admin.promotion` with the processes of `nokv.local`. Read `run.py`
 first. `source.py` and `destination.py` prepare a move to other machines, and `demo.py` is a promotion beside a writer.
+The procedure reaches this machine only through `ports.py`.
 """

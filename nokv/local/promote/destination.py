@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import shlex
-import socket
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import nokv
@@ -19,37 +16,17 @@ from nokv.cluster.control import FORMATS, is_too_old
 from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
-from nokv.local.cluster import Machine
+from nokv.local.promote.ports import Destination, Host
 from nokv.pb import admin_pb2, admin_pb2_grpc
-from nokv.rpc.cluster import ClusterId
-from nokv.rpc.server import open_server
-from nokv.rpc.tls import split_address
 from nokv.rpc.transport import bind
 
-__all__ = ["Destination", "check_stores", "check_unused", "choose_stores", "own_host"]
+__all__ = ["check_stores", "check_unused", "choose_stores"]
 
-MESSAGE_BYTES_MAX = 1 << 16
 REACH_S = 15.0
 """Timeout of each call to a store in `check_stores`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Destination:
-    """A running cluster, and the options of the store that joins it with the directory."""
-
-    coordinators: Sequence[str]
-    tls_dir: str | None = None
-    address: str | None = None
-    advertise_address: str | None = None
-    insecure_listen: bool = False
-    machine: Machine | None = None
-    """This machine, if a folder of `nokv cluster init` names the cluster. Its certificate is for that host."""
-
-    def tls_options(self) -> list[str]:
-        return ["--tls-dir", self.tls_dir] if self.tls_dir else []
-
-
-def check_unused(state: ClusterState, destination: Destination, workdir: str) -> None:
+async def check_unused(admin: Admin, host: Host, state: ClusterState, destination: Destination, workdir: str) -> None:
     """Raise PreconditionFailed if the cluster has regions, because the directory's region covers all keys."""
     if not state.routes:
         return
@@ -57,12 +34,12 @@ def check_unused(state: ClusterState, destination: Destination, workdir: str) ->
     # The directory is refused in any case. The best advice depends on whether the cluster has keys.
     has_data = False
     # A region whose only store is gone cannot be read. Its keys are then no reason to keep the cluster.
-    with suppress(Unavailable), nokv.connect(list(destination.coordinators), tls_dir=destination.tls_dir) as db:
-        has_data = any(list(db.family(name).scan(limit=1, values=False)) for name in db.families())
+    with suppress(Unavailable):
+        has_data = await host.has_keys(admin, destination.tls_dir)
 
     name = ",".join(destination.coordinators)
     copy = ["nokv", "copy", workdir, f"nokv://{name}", *destination.tls_options()]
-    is_half_promoted = status(workdir).mode == PREPARING
+    is_half_promoted = status(workdir, files=host.files).mode == PREPARING
     finish = f"nokv migrate init --db {shlex.quote(workdir)} && " if is_half_promoted else ""
     hint = f"copy the keys instead: {finish}{shlex.join(copy)}"
     if has_data:
@@ -107,18 +84,9 @@ def choose_stores(state: ClusterState, source: int, count: int, size: int) -> li
     return sorted(chosen[:count])
 
 
-def own_host(coordinator: str) -> str:
-    """Return this machine's address on the network that leads to the coordinator."""
-    for family in (socket.AF_INET, socket.AF_INET6):
-        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(split_address(coordinator))  # This only selects a route, and sends nothing.
-            host: str
-            host, *_ = probe.getsockname()
-            return host
-    raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
-
-
-async def check_stores(admin: Admin, stores: dict[int, str], store_id: int, address: str, advertised: str) -> None:
+async def check_stores(
+    admin: Admin, host: Host, stores: dict[int, str], store_id: int, address: str, advertised: str
+) -> None:
     """Check that these stores and the future store `store_id` can call each other, and run suitable releases.
 
     `stores` maps ids to addresses. This process stands in for the future store meanwhile: it listens on `address` with
@@ -129,7 +97,7 @@ async def check_stores(admin: Admin, stores: dict[int, str], store_id: int, addr
         async def ExecutionStatus(self, request: Any, context: Any) -> admin_pb2.ExecutionStatusResponse:
             return admin_pb2.ExecutionStatusResponse(store_id=store_id)
 
-    server = open_server(MESSAGE_BYTES_MAX, ClusterId())
+    server = host.new_server()
     admin_pb2_grpc.add_AdminServicer_to_server(StandIn(), server)
     try:
         bind(server, address, admin.tls)

@@ -14,17 +14,17 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import Path
 
 from nokv.admin.promotion.init import DEFAULT_IDS, check_left_behind
 from nokv.admin.promotion.plan import store_regions
 from nokv.admin.promotion.status import Status, status
-from nokv.backup.opening import open_directory
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE, collapse_command
 from nokv.env.paths import unused_path
 from nokv.errors import PreconditionFailed
 from nokv.local.cluster import LocalCluster
-from nokv.local.promote.destination import Destination
+from nokv.local.promote.ports import Destination, Host
 
 __all__ = [
     "MigrationGoal",
@@ -63,19 +63,20 @@ class MigrationGoal:
     """Refuse a directory that is not promoted, because the user has only asked to start its cluster."""
 
 
-def begun_cluster(workdir: str, directory: str, goal: MigrationGoal, command: str) -> LocalCluster | None:
+def begun_cluster(host: Host, workdir: str, directory: str, goal: MigrationGoal, command: str) -> LocalCluster | None:
     """Return the cluster that an earlier run described in `directory`, or None if there is none.
 
     Raise PreconditionFailed if `workdir`, `directory` and `goal` do not belong together. `command` is the user's
     command line, for the hints.
     """
-    now = status(workdir)
+    now = status(workdir, files=host.files)
     if now.mode in (SEEDED, CLUSTER) and goal.leave_behind:
-        with open_directory(workdir, write=False) as db:
+        with host.open_directory(workdir) as db:
             check_left_behind(db, goal.leave_behind)
 
     # 1. Without a description, this run makes a new one. A new local cluster gives the directory the default store id.
-    if not os.path.exists(os.path.join(directory, "cluster.json")):
+    cluster = host.load(Path(directory))
+    if cluster is None:
         if now.mode == CLUSTER:
             raise _needs_its_own_cluster(f"{workdir} belongs to a cluster already", workdir)
         if now.mode != STANDALONE and goal.destination is None and now.store_id != DEFAULT_IDS.store_id:
@@ -83,7 +84,6 @@ def begun_cluster(workdir: str, directory: str, goal: MigrationGoal, command: st
         return None
 
     # 2. The description must be that of this workdir, and the promotion must be able to continue in it.
-    cluster = LocalCluster.load(directory)
     served = [store.workdir for store in cluster.role("store") if store.id == now.store_id]
     served += [] if cluster.promotion is None else [cluster.promotion.workdir]
     is_its_own = os.path.realpath(workdir) in map(os.path.realpath, served)
@@ -92,7 +92,7 @@ def begun_cluster(workdir: str, directory: str, goal: MigrationGoal, command: st
     if goal.only_resumes and now.mode in (STANDALONE, PREPARING):
         again = shlex.join(["nokv", "migrate", "run", "--db", workdir, "--dir", directory, "--keep"])
         raise PreconditionFailed(f"the promotion of {workdir} was rolled back", hint=f"promote it again: {again}")
-    if now.mode != CLUSTER and not (is_its_own and _can_begin_in(cluster, now, goal)):
+    if now.mode != CLUSTER and not (is_its_own and _can_begin_in(host, cluster, now, goal)):
         hint = f"name a new directory: {command} --dir {shlex.quote(unused_path(directory))}"
         raise PreconditionFailed(f"{directory} holds another cluster", hint=hint)
 
@@ -109,7 +109,7 @@ def _needs_its_own_cluster(problem: str, workdir: str) -> PreconditionFailed:
     return PreconditionFailed(problem, hint=hint)
 
 
-def _can_begin_in(cluster: LocalCluster, now: Status, goal: MigrationGoal) -> bool:
+def _can_begin_in(host: Host, cluster: LocalCluster, now: Status, goal: MigrationGoal) -> bool:
     """Return True if a directory that has never served, or was rolled back, may use this description.
 
     A replica on another local store is of data that the directory has held before, and would replace what it holds now.
@@ -121,8 +121,8 @@ def _can_begin_in(cluster: LocalCluster, now: Status, goal: MigrationGoal) -> bo
 
     source_id = now.store_id or DEFAULT_IDS.store_id
     for store in cluster.role("store"):
-        if store.id != source_id and os.path.exists(os.path.join(store.workdir, "CURRENT")):
-            with open_directory(store.workdir, write=False) as db:
+        if store.id != source_id and host.files.exists(f"{store.workdir}/CURRENT"):
+            with host.open_directory(store.workdir) as db:
                 if store_regions(db):
                     return False
     return any(store.id == source_id and _is_same(store.workdir, now.workdir) for store in cluster.role("store"))

@@ -24,13 +24,12 @@ import operator
 import os
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-import nokv
 from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.core.loop import is_interrupt
 from nokv.admin.core.state import ClusterState
@@ -55,13 +54,8 @@ from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
-from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
-from nokv.local.authority import needs_authority
-from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
-from nokv.local.host import await_ready
-from nokv.local.plan import replan_cluster
-from nokv.local.processes import uninterrupted
+from nokv.local.cluster import LocalCluster, ProcessRecord, ProcessSpec, Promotion
 from nokv.local.promote.destination import choose_stores
 from nokv.local.promote.goal import (
     MigrationGoal,
@@ -73,14 +67,18 @@ from nokv.local.promote.goal import (
     way_back,
 )
 from nokv.local.promote.pins import pin, pinned
+from nokv.local.promote.ports import Host
 from nokv.local.promote.source import Source, check_destination, joined_cluster_id
 from nokv.local.promote.summary import Summary
 from nokv.local.promote.verify import Verification
 from nokv.local.readiness import check_joined
 from nokv.local.reports import RunReport
-from nokv.local.supervisor import Supervisor
 from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls, tls_for
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+    from nokv.local.supervisor import Supervisor
 
 __all__ = ["MigrationRun", "promote"]
 
@@ -102,7 +100,7 @@ async def promote(admin: Admin, job: MigrationRun, *, keep: bool = True) -> RunR
     if not is_finished:
         await job.run_stages(admin)
         if not keep and not is_in_use:
-            with uninterrupted():
+            with job.host.uninterrupted():
                 job.stop()
     elif keep:
         job.start_all()
@@ -110,13 +108,14 @@ async def promote(admin: Admin, job: MigrationRun, *, keep: bool = True) -> RunR
 
 
 class MigrationRun:
-    """The promotion of `workdir`. `directory` describes the processes on this machine, and `command` repeats the run.
+    """The promotion of `workdir`. `directory` describes the processes on `host`, and `command` repeats the run.
 
     `promote` is the whole procedure. The demo calls the stages itself, to put its own between them.
     """
 
     def __init__(
         self,
+        host: Host,
         workdir: Path,
         directory: Path,
         summary: Summary,
@@ -125,6 +124,7 @@ class MigrationRun:
         command: str = "",
         wait_s: float = WAIT_S,
     ) -> None:
+        self.host = host
         self.workdir = workdir
         self.directory = directory
         self.summary = summary
@@ -148,8 +148,8 @@ class MigrationRun:
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
     def start_all(self) -> None:
-        with self._naming_the_way_back(), self.running.locked(wait=True):
-            self.running.start_all()
+        with self._naming_the_way_back():
+            self.host.start_all(self.running)
 
     async def run_stages(self, admin: Admin) -> None:
         async with self.serving(admin):
@@ -188,16 +188,16 @@ class MigrationRun:
         """
         await self._load(admin)
         source = await self._promote(admin)
-        with _alone_in(self._describe(source)):
+        with self.host.promoting(self._describe(source)):
             try:
                 async with self._pin:
                     with self._naming_the_way_back():
                         self._record_goal()
-                        with self.running.launching():
+                        with self.host.launching(self.running):
                             await self._start()
                         yield
             except BaseException as error:
-                with uninterrupted():
+                with self.host.uninterrupted():
                     self._clean_up_after(error)
                 raise
 
@@ -209,7 +209,7 @@ class MigrationRun:
         def record_restart(name: str) -> None:
             restarted.append({"name": name, "stage": self.summary.stages[-1]["name"] if self.summary.stages else ""})
 
-        with Supervisor(self.running, record_restart, self.summary.detail).watching() as supervisor:
+        with self.host.supervising(self.running, record_restart, self.summary.detail) as supervisor:
             self._supervisor = supervisor
             try:
                 yield supervisor
@@ -258,10 +258,10 @@ class MigrationRun:
             return
         self._operator = admin
         self.summary.is_repeated = self._mode() == CLUSTER
-        self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal, self.command)
+        self.cluster = begun_cluster(self.host, str(self.workdir), str(self.directory), self.goal, self.command)
         self.was_running = bool(self.running_names())
         is_outside = self.cluster is not None and self.cluster.outside is not None
-        if is_outside and (joined := joined_cluster_id(str(self.workdir))):
+        if is_outside and (joined := joined_cluster_id(self.host, str(self.workdir))):
             with self._naming_the_way_back():
                 await self.retrying(partial(self._check_cluster_id, joined))
         if self.cluster is not None and self.summary.is_repeated:
@@ -314,6 +314,7 @@ class MigrationRun:
         assert goal.destination is not None
         return await check_destination(
             admin,
+            self.host,
             goal.destination,
             str(self.workdir),
             goal.replicas,
@@ -340,7 +341,7 @@ class MigrationRun:
         if mode == STANDALONE:
             self._check_plan()
         if self.cluster is None:
-            LocalCluster.prepare_directory(self.directory)
+            self.host.prepare(self.directory)
         elif source is not None and self.was_running:
             hint = f"{stop_command(self.cluster)} && {self.command}"
             raise PreconditionFailed(f"the store of an earlier move still runs in {self.directory}", hint=hint)
@@ -351,6 +352,8 @@ class MigrationRun:
                     store_id=None if source is None else source.store_id,
                     leave_behind=goal.leave_behind,
                     planned=self.plan,
+                    files=self.host.files,
+                    executor=self.host.executor,
                     failpoints=self.failpoints,
                     say=self.summary.detail,
                 )
@@ -366,11 +369,13 @@ class MigrationRun:
         goal = self.goal
         if goal.destination is not None or goal.no_tls or goal.only_resumes or self.summary.is_repeated:
             return False
-        return (self.cluster is None or not self.cluster.tls_dir) and needs_authority([str(self.workdir)])
+        return (self.cluster is None or not self.cluster.tls_dir) and self.host.needs_authority(str(self.workdir))
 
     def _check_plan(self) -> None:
         with self._stage("plan", "may the directory be promoted? (read-only)") as details:
-            planned = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
+            if self.plan is None:
+                self.plan = plan(str(self.workdir), files=self.host.files, leave_behind=self.goal.leave_behind)
+            planned = self.plan
             blockers = [blocker.name for blocker in planned.blockers]
             details.update(mode=planned.mode, eligible=planned.eligible, blockers=blockers)
             for warning in planned.warnings:
@@ -385,40 +390,35 @@ class MigrationRun:
         """Write cluster.json, unless an earlier run's file is still valid, and return the cluster."""
         if source is not None:
             if self.cluster is not None:  # It describes a store that has never served, or was rolled back.
-                with _alone_in(self.cluster):
-                    (self.directory / "cluster.json").unlink()
-            self.cluster = source.describe(self.directory, self.workdir)
+                with self.host.promoting(self.cluster):
+                    self.host.forget(self.cluster)
+            self.cluster = source.describe(self.host, self.directory, self.workdir)
         elif self.cluster is None:
             goal = self.goal
             replicas = goal.replicas or USUAL_REPLICAS
-            self.cluster = LocalCluster.create(
+            counts = {"meta-root": self._meta_roots, "coordinator": 1, "store": max(goal.stores, replicas)}
+            self.cluster = self.host.describe(
                 self.directory,
-                meta_roots=self._meta_roots,
-                stores=max(goal.stores, replicas),
-                seed=self.workdir,
-                no_tls=goal.no_tls,
+                LocalCluster.resized([ProcessSpec("store", 1, workdir=str(self.workdir))], counts),
+                Promotion(os.path.realpath(self.workdir), replicas),
                 options={"coordinator": ["--replicas", str(replicas)]} if goal.automatic_placement else None,
-                promotion=Promotion(os.path.realpath(self.workdir), replicas),
+                no_tls=goal.no_tls,
             )
         return self.cluster
 
     def _record_goal(self) -> None:
         """Record what is asked for, and add the stores that are missing for it."""
         cluster = self.running
-        with cluster.locked(wait=True):
+        with self.host.editing(cluster):
             promotion = cluster.promotion or Promotion(os.path.realpath(self.workdir), replicas_of(cluster))
             if not self.summary.is_repeated:  # A rollback has undone what an earlier run has recorded.
                 promotion = Promotion(promotion.workdir, promotion.replicas)
             replicas = self.goal.replicas or promotion.replicas
             cluster.promotion = replace(promotion, replicas=replicas, finished=False)
-            cluster.save()
-            if self._needs_authority():  # The description is that of a promotion which was rolled back.
-                replan_cluster(cluster, {"tls_dir": cluster.own_authority})
-            if 0 < placed_replicas(cluster) < self.goal.replicas:
-                # Its coordinator would remove the new replicas again.
-                replan_cluster(cluster, {"replicas": replicas})
-            while cluster.outside is None and len(cluster.role("store")) < replicas:
-                cluster.add_store()
+        # A coordinator that keeps fewer replicas would remove the new ones again. An authority is still needed if the
+        # description is that of a promotion which was rolled back.
+        placed = replicas if 0 < placed_replicas(cluster) < self.goal.replicas else None
+        self.host.grow(cluster, stores=replicas, replicas=placed, is_private=self._needs_authority())
         if promotion.report is not None and "digest_before" in promotion.report:
             self.summary.facts["digest_before"] = promotion.report["digest_before"]
         if promotion.report is not None and promotion.leaves:
@@ -455,7 +455,7 @@ class MigrationRun:
         assert source is not None
         # The store will change the directory, so the data and the timestamp for `verify` are secured before it starts.
         if is_seed and not source.is_running:
-            keep_original(str(self.workdir))
+            keep_original(str(self.workdir), self.host.files, self.host.executor)
         pinned_ts = await self.retrying(lambda: pin(self.admin, source.id, self._promotion.pinned_ts))
         await self._pin.enter_async_context(pinned(self._cluster_admin, source.id, pinned_ts))
         self._record(replace(self._promotion, pinned_ts=pinned_ts))
@@ -465,7 +465,7 @@ class MigrationRun:
             await self._start_processes(cluster.role("store"))
         leader, region = await self.retrying(self._first_region)
         self.summary.facts["membership_before"] = membership(region)
-        await self.retrying(partial(self.admin.offload, self._read_as_client))
+        await self.retrying(lambda: self.host.read_families(self.admin, cluster.client_tls_dir))
         tls = ", tls_dir=..." if cluster.client_tls_dir and not cluster.is_private else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
         folder = ', or nokv.connect("app")' if has_folders else ""
@@ -480,21 +480,10 @@ class MigrationRun:
 
         With `await_joining`, which is for the stores of a new cluster, also wait until they have joined it.
         """
-        cluster = self.running
-        names = [record.name for record in records if not cluster.is_run_by_others(record)]
-        with cluster.locked(wait=True):
-            for name in names:
-                if not cluster.get(name).is_running:
-                    cluster.start(name, wait=False)
-        await await_ready(self.admin, cluster, names, max(self.wait_s, WAIT_S))
+        await self.host.start(self.admin, self.running, [record.name for record in records], max(self.wait_s, WAIT_S))
         if await_joining:
             for record in records:
                 await self.admin.until(partial(check_joined, self.admin, record.name, record.address))
-
-    def _read_as_client(self) -> None:
-        with nokv.connect(self._cluster_admin.coordinators, tls_dir=self.running.client_tls_dir) as db:
-            for name in db.families():
-                db.family(name).get(b"")
 
     # -- while it serves ----------------------------------------------------------------------------------------------
     async def expand(self) -> None:
@@ -528,7 +517,7 @@ class MigrationRun:
             region.region_id,
             targets_in(region, await self._targets(state, region, leader.used_bytes)),
             command=self.command,
-            log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
+            log=RolloutLog(str(self.workdir), self.host.files, self.failpoints),
             part_bytes=self.part_bytes,
         )
         if result.parts:
@@ -570,7 +559,7 @@ class MigrationRun:
                     peer_id=peer.peer_id,
                     command=self.command,
                     target_address=record.address,
-                    log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
+                    log=RolloutLog(str(self.workdir), self.host.files, self.failpoints),
                 )
                 result = await transfer_leader(self.admin, request)
                 details.update(leader_before=result["leader_before"], leader=result["leader"])
@@ -582,8 +571,8 @@ class MigrationRun:
         """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
         facts = self.summary.facts
         with self._stage("verify", "compare every key on every replica") as details:
-            workdir = str(self.workdir)
-            with open_original(workdir) if has_original(workdir, OsFiles()) else nullcontext() as original:
+            workdir, files = str(self.workdir), self.host.files
+            with open_original(workdir, files) if has_original(workdir, files) else nullcontext() as original:
                 check = Verification(self.admin, original)
 
                 async def compare() -> None:
@@ -611,7 +600,7 @@ class MigrationRun:
             await self._pin.aclose()
         self._record(replace(self._promotion, report=self.summary.as_dict(), leaves=self.goal.leave))
 
-    async def _digest(self, original: nokv.DB) -> None:
+    async def _digest(self, original: DB) -> None:
         """Compute the digest of the original for the summary."""
         digest = ContentDigest()
         families = ["plain", *promoted_families(original)]
@@ -634,10 +623,7 @@ class MigrationRun:
             await self.retrying(drain)
             await self.retrying(self._await_handover)
             self.failpoints.hit("drained")
-            with self.running.locked(wait=True):
-                self.running.stop_all()
-                self.running.records = []
-                self.running.save()
+            self.host.stop_all(self.running, for_good=True)
             await self.retrying(retire)
             self.summary.facts["membership_after"] = await self._membership()
 
@@ -663,18 +649,16 @@ class MigrationRun:
         If the directory's store has left the cluster, the original stays, because the directory has no other data.
         """
         if self._promotion.leaves:
-            RolloutLog(str(self.workdir)).write(Rollout(Stage.REMOVAL_FINISHED, 0, self.command, last_finished=LEFT))
+            log = RolloutLog(str(self.workdir), self.host.files)
+            log.write(Rollout(Stage.REMOVAL_FINISHED, 0, self.command, last_finished=LEFT))
         else:
-            remove_original(str(self.workdir), OsFiles())
+            remove_original(str(self.workdir), self.host.files)
         self._record(replace(self._promotion, report=self.summary.as_dict(), finished=True))
 
     def stop(self) -> None:
         if self.cluster is not None:
-            with (
-                self._stage("stop", "stop everything that was started") as details,
-                self.cluster.locked(wait=True),
-            ):
-                details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
+            with self._stage("stop", "stop everything that was started") as details:
+                details["killed"] = ", ".join(self.host.stop_all(self.cluster)) or "none"
 
     def _clean_up_after(self, error: BaseException) -> None:
         """Clean up after an error, and add notes to it that say what still runs and how to resume."""
@@ -734,17 +718,16 @@ class MigrationRun:
         return self.running.promotion
 
     def _record(self, promotion: Promotion) -> None:
-        with self.running.locked(wait=True):
+        with self.host.editing(self.running):
             self.running.promotion = promotion
-            self.running.save()
 
     def _mode(self) -> str:
         """Read the directory's mode, which `init` and the store's first start change."""
-        return status(str(self.workdir)).mode
+        return status(str(self.workdir), files=self.host.files).mode
 
     @cached_property
     def _source_id(self) -> int:
-        return status(str(self.workdir)).store_id
+        return status(str(self.workdir), files=self.host.files).store_id
 
     @property
     def _source(self) -> ProcessRecord | None:
@@ -765,7 +748,3 @@ class MigrationRun:
     def running_names(self) -> list[str]:
         records = () if self.cluster is None else self.cluster.records
         return [record.name for record in records if record.is_running]
-
-
-def _alone_in(cluster: LocalCluster) -> AbstractContextManager[None]:
-    return cluster.exclusive("promotion.lock", "another command is promoting a directory into")

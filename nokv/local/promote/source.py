@@ -18,21 +18,18 @@ from nokv.admin.maintenance.facts import any_store_runs, store_facts
 from nokv.admin.promotion.init import DEFAULT_IDS, seed_region
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.status import status
-from nokv.backup.opening import open_directory
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord
+from nokv.env.ports import Files
 from nokv.errors import PreconditionFailed
-from nokv.local import checkup
-from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion, free_ports
-from nokv.local.machine import join_address, listen_host
-from nokv.local.promote.destination import Destination, check_stores, check_unused, choose_stores, own_host
-from nokv.rpc.tls import load_tls, split_address
-from nokv.server.addresses import advertised_address, check_listen, is_loopback
+from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion
+from nokv.local.promote.destination import check_stores, check_unused, choose_stores
+from nokv.local.promote.ports import Destination, Host
+from nokv.rpc.tls import load_tls
 
 __all__ = ["Source", "check_destination", "joined_cluster_id"]
 
-STORE_PORT = 20160
 SOURCE_ID_MIN = 100
 """The id of a removed store is never used again, so the source leaves the small ids to the cluster's machines."""
 
@@ -50,24 +47,25 @@ class Source:
     targets: list[int]
     """The ids of the cluster's stores that get a replica."""
 
-    def describe(self, directory: Path, workdir: Path) -> LocalCluster:
+    def describe(self, host: Host, directory: Path, workdir: Path) -> LocalCluster:
         """Write the description of this store's process, which serves `workdir`, into `directory`."""
         destination = self.destination
         tls_dir = os.path.abspath(destination.tls_dir) if destination.tls_dir else ""
         options = ["--insecure-listen"] if destination.insecure_listen else []
         if self.advertised != self.address:
             options += ["--addr", self.address, "--advertise-addr", self.advertised]
-        return LocalCluster.describe_new(
+        return host.describe(
             directory,
             [ProcessSpec("store", self.store_id, self.advertised, str(workdir))],
+            Promotion(os.path.realpath(workdir), self.replicas),
             options={"store": options},
             outside=Outside(list(destination.coordinators), tls_dir),
-            promotion=Promotion(os.path.realpath(workdir), self.replicas),
         )
 
 
 async def check_destination(
     admin: Admin,
+    host: Host,
     destination: Destination,
     workdir: str,
     replicas: int,
@@ -88,43 +86,24 @@ async def check_destination(
     tls = load_tls(destination.tls_dir)
     admin = admin.with_tls(tls).using(coordinators=destination.coordinators)
     state = await admin.state()
-    store_id = await _choose_id(admin, state, destination, workdir, earlier, command)
+    store_id = await _choose_id(admin, host, state, destination, workdir, earlier, command)
     replicas = replicas or state.status.replicas or USUAL_REPLICAS
     target_count = replicas if leave else replicas - 1
-    targets = choose_stores(state, store_id, target_count, _data_bytes(workdir))
+    targets = choose_stores(state, store_id, target_count, _data_bytes(host.files, workdir))
 
     # 2. Choose the source's addresses, and check that the targets can call it there.
-    address, advertise = _addresses(destination, state.holder, has_tls=tls is not None)
-    check_listen(address, destination.insecure_listen or tls is not None)
-    advertised = advertised_address(address, advertise, [state.holder])
-    await check_stores(admin, {one: state.store(one).store.address for one in targets}, store_id, address, advertised)
+    address, advertised = host.store_addresses(destination, state.holder, has_tls=tls is not None)
+    stores = {one: state.store(one).store.address for one in targets}
+    await check_stores(admin, host, stores, store_id, address, advertised)
 
     # 3. The source calls the coordinators that the user has named first, and then those that the cluster knows.
     coordinators = list(dict.fromkeys([*destination.coordinators, *state.status.coordinators]))
     return Source(replace(destination, coordinators=coordinators), store_id, address, advertised, replicas, targets)
 
 
-def _addresses(destination: Destination, holder: str, *, has_tls: bool) -> tuple[str, str | None]:
-    """Return the address on which the store listens, and the one to advertise if that is known to be another.
-
-    `holder` is the address of the coordinator that holds the lease.
-    """
-    machine, advertise = destination.machine, destination.advertise_address
-    if destination.address:  # The user has chosen it with --addr.
-        return destination.address, advertise
-    if machine is None:  # Listen on the network that leads to the coordinator.
-        return _free_address(own_host(holder)), advertise
-
-    # A machine of `nokv cluster init` advertises its host name by default, because its certificate is for that name.
-    holder_host, _ = split_address(holder)
-    host = listen_host(machine, [holder_host], has_tls=has_tls, say=lambda _line: None)
-    address = _free_address(host)
-    _, port = split_address(address)
-    return address, advertise or join_address(machine.host, port)
-
-
 async def _choose_id(
     admin: Admin,
+    host: Host,
     state: ClusterState,
     destination: Destination,
     workdir: str,
@@ -132,7 +111,7 @@ async def _choose_id(
     command: str,
 ) -> int:
     """Return the id of the directory's store. Raise PreconditionFailed if the cluster has no place for it."""
-    recorded = status(workdir)  # Its ids are 0 unless the directory is promoted.
+    recorded = status(workdir, files=host.files)  # Its ids are 0 unless the directory is promoted.
     earlier_stores = [] if earlier is None else earlier.role("store")
     earlier_addresses = {store.id: store.address for store in earlier_stores}
 
@@ -154,7 +133,7 @@ async def _choose_id(
         )
 
     # 2. Otherwise the cluster must have no region, because the seed covers all keys.
-    check_unused(state, destination, workdir)
+    await check_unused(admin, host, state, destination, workdir)
 
     # 3. Reuse the id of an earlier run whose store has registered, but was stopped before it could publish the seed.
     for store_id in earlier_addresses.keys() & state.stores.keys():
@@ -187,32 +166,20 @@ async def _stopped_seed(admin: Admin, state: ClusterState) -> int | None:
     return None if runs else store_id
 
 
-def joined_cluster_id(workdir: str) -> str:
+def joined_cluster_id(host: Host, workdir: str) -> str:
     """Return the id of the cluster that has accepted the directory as a store, or "" if none has."""
-    if status(workdir).mode == STANDALONE:
+    if status(workdir, files=host.files).mode == STANDALONE:
         return ""
-    with open_directory(workdir, write=False) as db:
+    with host.open_directory(workdir) as db:
         meta = LocalMeta.find(db)
         return "" if meta is None else meta.identity().cluster_id
 
 
-def _free_address(host: str) -> str:
-    """Return an address on `host` with a free port.
-
-    Except on loopback, the usual port of a store is preferred, because a firewall is most likely to allow it.
-    """
-    usual = join_address(host, STORE_PORT)
-    if not is_loopback(usual) and next(checkup.ports([usual], needed=True)).state == checkup.OK:
-        return usual
-    (port,) = free_ports(1)
-    return join_address(host, port)
-
-
-def _data_bytes(workdir: str) -> int:
+def _data_bytes(files: Files, workdir: str) -> int:
     """Return the size of the directory's tables and value files, which estimates the size of one replica."""
     size = 0
-    for pattern in ("*.sst", "*.val"):
-        for path in Path(workdir).glob(pattern):
+    for name in files.listdir(workdir):
+        if name.endswith((".sst", ".val")):
             with suppress(FileNotFoundError):  # The application may still run during a dry run.
-                size += path.stat().st_size
+                size += files.size(f"{workdir}/{name}")
     return size

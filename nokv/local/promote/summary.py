@@ -25,6 +25,7 @@ class Summary:
         show: Callable[[str, int, int], None] = lambda _label, _done, _total: None,
         *,
         brief: bool = False,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.title = title
         self.say = say
@@ -32,11 +33,12 @@ class Summary:
         """True if the directory was in a cluster before this run, so that a summary of its promotion may exist."""
         self._show = show
         self._brief = brief
+        self._monotonic = monotonic
         self._recalled: RunReport | None = None  # the report of an earlier run that this one only repeats
         self._most_done = 0  # the highest count of the current work, which a retry does not raise
-        self._advanced = time.monotonic()  # when a stage last began, or that count rose
+        self._advanced = self._monotonic()  # when a stage last began, or that count rose
         self.started = time.time()
-        self._clock = time.monotonic()
+        self._begun = self._monotonic()
         self.stages: list[StageRow] = []
         self.facts: RunFacts = {}
         self.error = ""
@@ -47,7 +49,7 @@ class Summary:
         details: dict[str, object] = {}
         record: StageRow = {"name": name, "title": title, "ok": False, "duration_s": 0.0, "details": details}
         self.stages.append(record)
-        begin = self._advanced = time.monotonic()
+        begin = self._advanced = self._monotonic()
         self.say(f"{name:<8} {title}" if self._brief else f"\n=== {len(self.stages)}. {name}: {title}")
         self.progress(name, 0, 0)
         try:
@@ -57,7 +59,7 @@ class Summary:
             self.error = f"{name}: {_describe(error)}"
             raise
         finally:
-            record["duration_s"] = round(time.monotonic() - begin, 3)
+            record["duration_s"] = round(self._monotonic() - begin, 3)
             self.detail(f"{'ok' if record['ok'] else 'FAILED'} in {record['duration_s']:.2f} s")
 
     @contextlib.contextmanager
@@ -81,13 +83,13 @@ class Summary:
     def progress(self, label: str, done: int, total: int) -> None:
         """Show how far the current stage is. A count begins with `done` at 0. Any thread may call this."""
         if done > self._most_done:
-            self._advanced = time.monotonic()
+            self._advanced = self._monotonic()
         self._most_done = max(self._most_done, done) if done else 0
         self._show(label, done, total)
 
     def stalled_s(self) -> float:
         """Return the time since a stage has begun or advanced. Work that is only repeated does not count."""
-        return time.monotonic() - self._advanced
+        return self._monotonic() - self._advanced
 
     def recall(self, report: RunReport, *, continues: bool = False) -> None:
         """Take over the stages and facts of an earlier run. Unless this one `continues` it, its times stay too."""
@@ -108,7 +110,7 @@ class Summary:
             "ok": self.ok,
             "error": self.error,
             "started_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.started)),
-            "duration_s": round(time.monotonic() - self._clock, 3),
+            "duration_s": round(self._monotonic() - self._begun, 3),
             **self.facts,
             "stages": list(self.stages),
         }

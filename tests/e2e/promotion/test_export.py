@@ -10,6 +10,7 @@ import pytest
 import nokv
 from nokv.admin.core.system import connect_admin
 from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 from tests.e2e.helpers.commands import ok
@@ -24,7 +25,7 @@ def test_a_cluster_exports_when_values_expire(tmp_path: Path) -> None:
         batch.put(b"otp", b"123456", expires_at_ms=late)
         batch.put(b"plain", b"1")
     run = MigrationRun(
-        tmp_path / "data", tmp_path / "cluster", Summary("test"), MigrationGoal(replicas=1, meta_roots=1)
+        LocalHost(), tmp_path / "data", tmp_path / "cluster", Summary("test"), MigrationGoal(replicas=1, meta_roots=1)
     )
     try:
         connect_admin().run(promote, run)

@@ -19,6 +19,7 @@ from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 from tests.e2e.helpers.commands import ok
@@ -48,7 +49,7 @@ def job(tmp_path: Path, source: Path) -> Iterator[Served]:
 
     ledger = Ledger()
     summary = Summary("test")
-    found = MigrationRun(tmp_path / "data", tmp_path / "cluster", summary, MigrationGoal())
+    found = MigrationRun(LocalHost(), tmp_path / "data", tmp_path / "cluster", summary, MigrationGoal())
     load(source, found.workdir, ledger)
     try:
         with entered(found.serving(connect_admin())) as finish:

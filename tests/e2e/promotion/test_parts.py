@@ -11,6 +11,7 @@ import pytest
 import nokv
 from nokv.admin.core.system import connect_admin
 from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 from nokv.rpc.region import PeerRole
@@ -38,7 +39,9 @@ def test_a_killed_leader_or_command_repeats_no_finished_part(tmp_path: Path) -> 
             elif len(reports) == 3:
                 raise KeyboardInterrupt
 
-    job = MigrationRun(tmp_path / "data", tmp_path / "cluster", Summary("test", said), MigrationGoal(meta_roots=1))
+    job = MigrationRun(
+        LocalHost(), tmp_path / "data", tmp_path / "cluster", Summary("test", said), MigrationGoal(meta_roots=1)
+    )
     job.part_bytes = 2 << 20
     try:
         with entered(job.serving(connect_admin())) as run:

@@ -277,13 +277,16 @@ def _promote(local: LocalCluster, seed: str, *, detach: bool) -> None:
     from nokv.admin.core.system import connect_admin
     from nokv.cli.progress import ProgressLine
     from nokv.local.promote.goal import MigrationGoal
+    from nokv.local.promote.host import LocalHost
     from nokv.local.promote.run import MigrationRun, promote
     from nokv.local.promote.summary import Summary
 
     command = f"nokv cluster up --db {quoted(local.directory)}" + (" --detach" if detach else "")
     with ProgressLine() as line:
         summary = Summary("nokv cluster up", line.say, line.update, brief=True)
-        job = MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command)
+        job = MigrationRun(
+            LocalHost(), Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command
+        )
         connect_admin().run(promote, job)
 
 

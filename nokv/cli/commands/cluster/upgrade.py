@@ -112,11 +112,12 @@ def restart(directory: str, wait_s: float, output: str) -> None:
     Example:
       nokv upgrade restart --db c
     """
-    from nokv.local.host import folder_admin
+    from nokv.local.host import LocalProcesses, folder_admin
     from nokv.local.restart import rolling_restart
 
     cluster = load_cluster(directory)
-    emit("upgrade-status", folder_admin(cluster, wait_s=wait_s, say=note).run(rolling_restart, cluster), output, _text)
+    report = folder_admin(cluster, wait_s=wait_s, say=note).run(rolling_restart, LocalProcesses(cluster))
+    emit("upgrade-status", report, output, _text)
 
 
 @click.command()

@@ -33,8 +33,10 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     from nokv.cli.summary import reporting
     from nokv.local.host import folder_admin
     from nokv.local.processes import sigterm_is_interrupt
+    from nokv.local.promote.host import LocalHost
+    from nokv.local.promote.ports import RestoreGoal
     from nokv.local.promote.summary import Summary
-    from nokv.local.restore import RestoreGoal, restore_site, restored_directory
+    from nokv.local.restore import restore_site, restored_directory
 
     sigterm_is_interrupt()
     folder = LocalCluster.load(directory)
@@ -47,5 +49,6 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     line = ProgressLine()
     summary = Summary("nokv migrate run", line.say, line.update)
     with reporting(summary, Path(f"{workdir}.summary"), output), line:
-        folder_admin(folder, say=line.say, show=line.update).run(restore_site, folder, goal, summary, command)
+        admin = folder_admin(folder, say=line.say, show=line.update)
+        admin.run(restore_site, LocalHost(), folder, goal, summary, command)
     note(f"\nThis machine has left the cluster, which no longer needs {workdir} or {workdir}.cluster.")

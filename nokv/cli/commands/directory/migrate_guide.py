@@ -67,6 +67,7 @@ def guide(
     """
     from nokv.admin.core.system import connect_admin
     from nokv.local.promote.goal import MigrationGoal, begun_cluster, replicas_of
+    from nokv.local.promote.host import LocalHost
     from nokv.local.promote.run import MigrationRun, promote
 
     # 1. Plan the promotion. `planned` is None if it has begun already, and is only resumed.
@@ -76,7 +77,7 @@ def guide(
     )
     words = ["nokv", "migrate", "guide", "--db", workdir, "--dir", directory]
     command = shlex.join(words + [word for name in leave_behind for word in ("--leave-behind", name)])
-    begun = begun_cluster(workdir, directory, goal, command)
+    begun = begun_cluster(LocalHost(), workdir, directory, goal, command)
     planned = _plan(workdir, leave_behind)
 
     # 2. Ask for what the options leave open, and for a confirmation.
@@ -111,7 +112,9 @@ def guide(
         if planned is not None and repository is not None:
             summary.progress("backup", done=0, total=0)
             summary.say(f"backup   {_save(workdir, repository)} in {repository}")
-        job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
+        job = MigrationRun(
+            LocalHost(), Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command
+        )
         job.plan = planned
         connect_admin().run(promote, job)
     addresses = job.running.coordinator_addresses
@@ -123,6 +126,7 @@ def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> Local
     """Promote a restored directory without questions or a summary, and return its running cluster."""
     from nokv.admin.core.system import connect_admin
     from nokv.local.promote.goal import MigrationGoal
+    from nokv.local.promote.host import LocalHost
     from nokv.local.promote.run import MigrationRun, promote
 
     goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
@@ -131,7 +135,9 @@ def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> Local
     sigterm_is_interrupt()
     with ProgressLine() as line:
         summary = Summary(command, line.say, line.update, brief=True)
-        job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
+        job = MigrationRun(
+            LocalHost(), Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command
+        )
         connect_admin().run(promote, job)
     return job.running
 

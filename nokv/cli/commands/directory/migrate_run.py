@@ -24,8 +24,9 @@ from nokv.cli.summary import artifacts_option, reporting, write_summary
 from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tls_option, workdir_option
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.local.promote.destination import Destination
 from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.host import LocalHost
+from nokv.local.promote.ports import Destination
 from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 
@@ -90,7 +91,9 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     line = ProgressLine()
     summary = Summary("nokv migrate run", line.say, line.update)
     command = _command(ctx, workdir)
-    job = MigrationRun(path, cluster_dir, summary, _goal(ctx, options), command=command, wait_s=options["wait_s"])
+    job = MigrationRun(
+        LocalHost(), path, cluster_dir, summary, _goal(ctx, options), command=command, wait_s=options["wait_s"]
+    )
     job.failpoints = failpoints()
     if dry_run:
         return _dry_run(job, line, output)
