@@ -1,8 +1,7 @@
 from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
 from typing import Protocol
 
-from nokv.api.types import BytesLike
+from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
 
 KEY_BYTES_LIMIT: int
@@ -39,7 +38,7 @@ class WriteBatch:
         value: BytesLike,
         family: HasId | str | int | None = None,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> None: ...

@@ -1,5 +1,4 @@
 from collections.abc import Iterable
-from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, overload
 
@@ -7,7 +6,7 @@ from nokv._ext.base.batch import FamilyRef
 from nokv._ext.read.iterator import Iterator
 from nokv._ext.read.scan import Scan
 from nokv._ext.read.view import Store
-from nokv.api.types import BytesLike
+from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
 
 D = TypeVar("D")
@@ -69,7 +68,7 @@ class _Writes:
         key: Buffer,
         value: BytesLike,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expect: None = None,
         sync: bool | None = None,
@@ -80,7 +79,7 @@ class _Writes:
         key: Buffer,
         value: BytesLike,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expect: int,
         sync: bool | None = None,
@@ -98,7 +97,7 @@ class _Writes:
         self,
         pairs: Pairs,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
         bulk: bool = False,
