@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import itertools
+import weakref
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
@@ -69,19 +70,35 @@ class Range:
         return handle.scan(self.start, self.end, prefix=self.prefix, after=self.after, **options)
 
 
+class _Codecs:
+    """The codecs for one type of keys and one of values. They have no state, so any views may share them."""
+
+    def __init__(self, key: Any, value: Any) -> None:
+        self.kinds = key, value
+        keys = key_codec(key)
+        self.rows: RowCodec[Any, Any] = RowCodec(keys, value_codec(value), Refusals(keys.decode, value), copied)
+        self.zones: ZoneRule | None = None
+        if keys.find_times is not None:
+            from nokv.api import zones
+
+            self.zones = zones.ZoneRule(keys.find_times, keys.decode)
+
+
+_codecs_in_use: weakref.WeakValueDictionary[tuple[int, int], _Codecs] = weakref.WeakValueDictionary()
+"""By the ids of the two types, which each entry keeps alive. A view in a transaction thus finds those of its origin."""
+
+
 class View(Generic[K, V]):
     """A handle with the codecs of its keys and values. `raw` is the handle itself."""
 
     def __init__(self, raw: Any, key: Any, value: Any) -> None:
         self.raw = raw
-        self._kinds = key, value
-        keys = key_codec(key)
-        self._codec: RowCodec[K, V] = RowCodec(keys, value_codec(value), Refusals(keys.decode, value), copied)
-        self._zones: ZoneRule | None = None
-        if keys.find_times is not None:
-            from nokv.api import zones
-
-            self._zones = zones.ZoneRule(keys.find_times, keys.decode)
+        codecs = _codecs_in_use.get((id(key), id(value)))
+        if codecs is None:
+            codecs = _codecs_in_use[id(key), id(value)] = _Codecs(key, value)
+        self._codecs = codecs  # keeps the entry
+        self._codec: RowCodec[K, V] = codecs.rows
+        self._kinds, self._zones = codecs.kinds, codecs.zones
 
     def key_bytes(self, key: K) -> bytes:
         """Encode a key. Raise UsageError if the codec does not accept it."""
