@@ -100,6 +100,8 @@ class AsyncDB(Reads, Writes):
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
         if attempts_max < 1:
             check_attempts(attempts_max)
+        if self._host.cancelled_writes:
+            await self._host.after_cancelled_writes(None)
         began_ns = time.monotonic_ns()
         attempts: Attempts | None = None  # these two are created after the first conflict
         turn: Turn | None = None

@@ -6,8 +6,9 @@ as all others do. The steps are written out in each method, because a further co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
-from datetime import timedelta
+from collections.abc import Callable, Generator, Iterable
+from contextvars import copy_context
+from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
@@ -17,8 +18,8 @@ from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.threads import Feed, Host, threaded
 from nokv.aio.typed import DirectoryTyped
 from nokv.aio.watch import AsyncWatcher
-from nokv.api.arguments import as_bytes, copied, copied_pairs
-from nokv.api.derived import MISSING, update_batches
+from nokv.api.arguments import IN_MEMORY, as_bytes, copied, copied_pairs
+from nokv.api.derived import MISSING, update_batches, update_pairs
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import typed_method
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
@@ -171,13 +172,16 @@ class Writes:
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        feed = Feed(other) if isinstance(other, Iterator) else None
+        feed = None
+        if not isinstance(other, (dict, *IN_MEMORY)):
+            feed = Feed(chain.from_iterable(map(update_pairs, [other])))  # Only the thread touches `other`.
         batches = update_batches(copied_pairs(other) if feed is None else feed.items(), more)
         batch = None
+        context = copy_context()  # In that of a repeatable call, an iterable's own writes would raise instead of wait.
 
         def write_rest(_feed: Feed | None) -> None:  # A repeated call goes on with the batch that was held back.
             nonlocal batch
-            while batch := batch or next(batches, None):
+            while batch := batch or context.run(next, batches, None):
                 self._target.put_many(batch)
                 batch = None
 
@@ -240,7 +244,7 @@ class Writes:
         key: Buffer,
         value: BytesLike,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expect: None = None,
         sync: bool | None = None,
@@ -251,7 +255,7 @@ class Writes:
         key: Buffer,
         value: BytesLike,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expect: int,
         sync: bool | None = None,
@@ -261,7 +265,7 @@ class Writes:
         key: Buffer,
         value: BytesLike,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         expect: Any = None,
         sync: bool | None = None,
@@ -291,7 +295,7 @@ class Writes:
         self,
         pairs: Pairs,
         *,
-        ttl: int | timedelta | None = None,
+        ttl: Ttl = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
         bulk: bool = False,

@@ -107,7 +107,7 @@ class Host(InlineCalls):
     async def read(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `call`, but after the cancelled writes that may change `key`."""
         if self.cancelled_writes:
-            await self._after_cancelled_writes(key)
+            await self.after_cancelled_writes(key)
         return await self.call(function, *args, **kwargs)
 
     async def write(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -138,7 +138,7 @@ class Host(InlineCalls):
 
         A cancellation stops the first argument if that is an iterator or a `Feed`."""
         if self.cancelled_writes:
-            await self._after_cancelled_writes(None)
+            await self.after_cancelled_writes(None)
         feed = args[0] if args and isinstance(args[0], Feed) else None
         if args and isinstance(args[0], Iterator):
             feed = Feed(args[0])
@@ -156,8 +156,8 @@ class Host(InlineCalls):
                 future.add_done_callback(lambda ended: self.cancelled_writes.pop(ended, None))
             raise
 
-    async def _after_cancelled_writes(self, key: Key) -> None:
-        """Wait here and not on a thread, so that the pool stays free for the reads of other keys."""
+    async def after_cancelled_writes(self, key: Key) -> None:
+        """Wait for the cancelled writes that may change `key`. This needs no thread, so other reads can go on."""
         for future, written in self.cancelled_writes.copy().items():
             if key is None or written is None or key == written:
                 waited = asyncio.wrap_future(future)

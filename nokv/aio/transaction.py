@@ -192,8 +192,10 @@ class AsyncTransaction:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
-        self._calls.settle()
-        self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=blocking_family(family))
+        with self._calls.writing(key):
+            self._inner.put(
+                key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=blocking_family(family)
+            )
 
     def put_many(
         self,
@@ -204,13 +206,13 @@ class AsyncTransaction:
         ttl_ms: int | None = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
-        self._calls.settle()
-        self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family))
+        with self._calls.writing(None):
+            self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family))
 
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
-        self._calls.settle()
-        self._inner.delete(key, family=blocking_family(family))
+        with self._calls.writing(key):
+            self._inner.delete(key, family=blocking_family(family))
 
     @overload
     async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
@@ -219,13 +221,13 @@ class AsyncTransaction:
     async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         return await self._calls.change(
-            blocking_family(family), self._inner.pop, copied(key), default, family=blocking_family(family)
+            blocking_family(family), key, self._inner.pop, copied(key), default, family=blocking_family(family)
         )
 
     async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
         found: tuple[bytes, bytes] = await self._calls.change(
-            blocking_family(family), self._inner.popitem, family=blocking_family(family)
+            blocking_family(family), None, self._inner.popitem, family=blocking_family(family)
         )
         return found
 
@@ -241,6 +243,7 @@ class AsyncTransaction:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         found: bytes = await self._calls.change(
             blocking_family(family),
+            key,
             self._inner.setdefault,
             copied(key),
             copied(default),
@@ -258,6 +261,7 @@ class AsyncTransaction:
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
         return await self._calls.change(
             blocking_family(family),
+            key,
             self._inner.increment,
             copied(key),
             by,
@@ -272,6 +276,7 @@ class AsyncTransaction:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         found: bool = await self._calls.change(
             blocking_family(family),
+            key,
             self._inner.touch,
             copied(key),
             ttl=ttl,
@@ -282,8 +287,8 @@ class AsyncTransaction:
 
     def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
         """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
-        self._calls.settle()
-        self._inner.delete_many(list(map(copied, keys)), family=blocking_family(family))
+        with self._calls.writing(None):
+            self._inner.delete_many(list(map(copied, keys)), family=blocking_family(family))
 
     async def commit(self) -> None:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.

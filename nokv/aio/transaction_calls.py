@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar, cast
 
 from nokv._ext.base.batch import FamilyRef
@@ -19,15 +20,20 @@ __all__ = ["TransactionCalls", "TransactionScan"]
 T = TypeVar("T")
 
 SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
+_NO_LOCK = nullcontext()
 
 
 class TransactionCalls:
-    """The calls of a transaction. Each takes the family that it uses first, and then a function and its arguments."""
+    """The calls of a transaction. Each takes the family that it uses first, and then a function and its arguments.
+
+    A *change* reads a key and then writes it, as `pop` does. The plain writes, such as `put`, are made on the event
+    loop. One that came between the two steps of a change on a thread would be lost, so it waits for that change."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._mutex = threading.Lock()
-        self._has_cancelled_change = False
+        self._changing = threading.RLock()  # A change on a thread takes this, and then the mutex.
+        self._changed_keys: dict[bytes | None, int] = {}  # the number of such changes by key; None stands for any key
 
     def locked(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a function while no other call of the transaction runs."""
@@ -43,8 +49,10 @@ class TransactionCalls:
         finally:
             self._mutex.release()
 
-    async def change(self, family: FamilyLike, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Make a call that reads and then adds a write to the transaction."""
+    async def change(
+        self, family: FamilyLike, key: object, function: Callable[..., T], /, *args: Any, **kwargs: Any
+    ) -> T:
+        """Make a call that reads and then writes `key`. Unless that is bytes, the call may change any key."""
         found = self.attempt(family, self._host.try_call, function, *args, **kwargs)
         if found is not DEFERRED:
             if self._host.must_pause:
@@ -53,20 +61,27 @@ class TransactionCalls:
         is_cancelled = False
 
         def unless_cancelled() -> Any:
-            return None if is_cancelled else function(*args, **kwargs)
+            with self._changing, self._mutex:
+                return None if is_cancelled else function(*args, **kwargs)
 
+        keys, key = self._changed_keys, key if type(key) is bytes else None
+        keys[key] = keys.get(key, 0) + 1
         try:
-            return cast(T, await self._host.call(self.locked, unless_cancelled))
+            return cast(T, await self._host.call(unless_cancelled))
         except asyncio.CancelledError:
-            # If the call has not begun, it never will. Otherwise it has the mutex, which later calls wait for.
-            is_cancelled = self._has_cancelled_change = True
+            is_cancelled = True  # If the call has not begun, it never will. Otherwise it runs on, so its key stays.
             raise
+        finally:
+            keys[key] -= not is_cancelled
+            if not keys[key]:
+                del keys[key]
 
-    def settle(self) -> None:
-        """Wait for a cancelled `change`, so that it cannot replace the write that the caller is about to add."""
-        if self._has_cancelled_change:
-            with self._mutex:
-                self._has_cancelled_change = False
+    def writing(self, key: object) -> AbstractContextManager[object]:
+        """Return the lock to hold for a plain write of `key`. Unless that is bytes, the write may concern any key."""
+        keys = self._changed_keys
+        if keys and (type(key) is not bytes or key in keys or None in keys):
+            return self._changing
+        return _NO_LOCK
 
     def scan(self, family: FamilyLike, begin: Callable[[], WrappedScan[Any]]) -> TransactionScan:
         """Return the source of an `AsyncScan`. `begin` starts the scan of the blocking transaction."""

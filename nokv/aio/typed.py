@@ -125,11 +125,11 @@ class DirectoryTransactionTyped(TransactionTyped[K, V]):
 
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        return await self._calls.change(self._family(), self._blocking.pop, key, default)
+        return await self._calls.change(self._family(), self._codec.key_bytes(key), self._blocking.pop, key, default)
 
     async def popitem(self) -> tuple[K, V]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        return await self._calls.change(self._family(), self._blocking.popitem)
+        return await self._calls.change(self._family(), None, self._blocking.popitem)
 
     def _family(self) -> FamilyLike:
         raw = self._blocking.raw

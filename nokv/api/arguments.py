@@ -7,6 +7,7 @@ A range is a pair (first, last) that stands for first <= key < last. A `last` of
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable
 from operator import index
 from typing import Any, TypeVar
@@ -98,10 +99,14 @@ def copied_pair(pair: Any) -> Any:
 def copied_pairs(pairs: Any) -> Any:
     """Copy a dict, or a list or tuple of pairs, for a call on another thread.
 
-    Any other iterable may wait for a file, so it is left to that thread, which copies each pair as it takes it."""
+    Any other iterable may wait for a file, so it is left to that thread, which copies each pair as it takes it. It is
+    returned as an iterator, which a cancellation can stop."""
     if isinstance(pairs, dict):
         pairs = pairs.items()
-    return list(map(copied_pair, pairs)) if isinstance(pairs, IN_MEMORY) else pairs
+    if isinstance(pairs, IN_MEMORY):
+        return list(map(copied_pair, pairs))
+    is_iterable = hasattr(pairs, "__iter__") or hasattr(pairs, "__getitem__")
+    return itertools.chain(pairs) if is_iterable else pairs  # `chain` does not call `iter` before its first item.
 
 
 def successor(prefix: bytes) -> bytes | None:

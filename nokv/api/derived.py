@@ -26,6 +26,7 @@ __all__ = [
     "run_async_transaction",
     "run_transaction",
     "update_batches",
+    "update_pairs",
 ]
 
 T = TypeVar("T")
@@ -304,19 +305,22 @@ def popped(key: object, value: Any, default: Any) -> Any:
     return default if value is None else value
 
 
+def update_pairs(other: Any) -> Iterable[Any]:
+    """Return the pairs of the first argument of `update`, which may be a mapping."""
+    if isinstance(other, Mapping):
+        return other.items()
+    if hasattr(other, "keys"):
+        return ((key, other[key]) for key in list(other.keys()))
+    return cast("Iterable[Any]", other)
+
+
 def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
     """Divide the arguments of `update`, which are those of `dict.update`, into lists of pairs.
 
     Each buffer is copied before the next pair is taken, because an iterator may refill it."""
-    pairs: Iterable[Any] = other
-    if isinstance(other, Mapping):
-        pairs = other.items()
-    elif hasattr(other, "keys"):
-        pairs = ((key, other[key]) for key in list(other.keys()))
-
     batch: list[Any] = []
     size = 0
-    for pair in map(copied_pair, itertools.chain(pairs, more.items())):
+    for pair in map(copied_pair, itertools.chain(update_pairs(other), more.items())):
         batch.append(pair)
         size += PAIR_BYTES
         if len(pair) == 2 and hasattr(pair[1], "__len__"):  # The write reports a malformed pair.

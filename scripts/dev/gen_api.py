@@ -360,17 +360,18 @@ def threaded_transaction(declared: Method) -> list[str]:
     )
     function = f"self._inner.{method.name}"
     family = "blocking_family(family)" if "family" in passed else "None"
+    key = "key" if any(each.arg == "key" for each in _parameters(method.whole)) else "None"
     if declared.is_scan:
         method.whole.returns = ast.Name("Scan[Any]")
         body = [f"begin = {_call('partial', function, passed)}"]
         body.append(f"return AsyncScan(self._host, self._calls.scan({family}, begin))")
     elif declared.is_collected:
-        body, arguments = ["self._calls.settle()", f"{function}({passed})"], method.whole.args
+        body, arguments = [f"with self._calls.writing({key}):", f"    {function}({passed})"], method.whole.args
         at = [each.arg for each in arguments.kwonlyargs].index("family")  # also positional, as in a batch
         arguments.args.append(arguments.kwonlyargs.pop(at))
         arguments.defaults.append(arguments.kw_defaults.pop(at) or ast.Constant(None))
     elif method.name not in (*READS, "commit", "rollback"):
-        body = _returning(_call("await self._calls.change", family, function, passed), method)
+        body = _returning(_call("await self._calls.change", family, key, function, passed), method)
     else:
         run = "write(None, " if method.name == "commit" else "call("
         call = f"await self._host.{run}self._calls.locked, {', '.join(filter(None, (function, passed)))})"

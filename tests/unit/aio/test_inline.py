@@ -8,12 +8,16 @@ import time
 from collections import Counter
 from datetime import datetime, timedelta
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 import nokv
 import nokv.aio
+from nokv._ext.base.scopes import Scope
 from nokv.aio.threads import Host
+from nokv.api import typed
+from nokv.engine import claims
 from nokv.engine.write.writer import Writer
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
@@ -427,10 +431,21 @@ async def test_a_cancelled_write_delays_no_read_of_another_key(db, monkeypatch, 
     assert await db.get(b"k") == b"1" and not threaded
 
 
+class Wrapped:
+    """An iterable that is no iterator, as a progress bar or a data loader is."""
+
+    def __init__(self, items):
+        self._items = items
+
+    def __iter__(self):
+        return self._items
+
+
+@pytest.mark.parametrize("wrap", [iter, Wrapped])
 @pytest.mark.parametrize(
     ("method", "options"), [("put_many", {}), ("put_many", {"atomic": False, "bulk": True}), ("update", {})]
 )
-async def test_a_cancelled_write_that_waits_for_its_generator_delays_and_overtakes_no_call(db, method, options):
+async def test_a_cancelled_write_that_waits_for_its_generator_delays_and_overtakes_no_call(db, method, options, wrap):
     entered, released = threading.Event(), threading.Event()
 
     def pairs():
@@ -439,7 +454,7 @@ async def test_a_cancelled_write_that_waits_for_its_generator_delays_and_overtak
         assert released.wait(60)
         yield b"late", b"1"
 
-    task = asyncio.create_task(getattr(db, method)(pairs(), **options))
+    task = asyncio.create_task(getattr(db, method)(wrap(pairs()), **options))
     try:
         await async_until(entered.is_set)
         task.cancel()
@@ -451,6 +466,31 @@ async def test_a_cancelled_write_that_waits_for_its_generator_delays_and_overtak
         released.set()
     await asyncio.to_thread(db._host.pool.shutdown)
     assert [db._target.get(key) for key in (b"k", b"late")] == [b"2", None]
+
+
+async def test_run_reads_what_a_cancelled_write_has_stored(db, monkeypatch):
+    async with cancelled_on_its_thread(db, monkeypatch, db.put(b"k", b"1", sync=True)):
+        read = asyncio.create_task(db.run(lambda txn: txn.get(b"k")))
+        await asyncio.sleep(0)
+    assert await read == b"1"
+
+
+async def test_update_stores_all_of_a_generator_whose_own_write_waits_for_priority(db, tmp_path, monkeypatch):
+    with nokv.open(tmp_path / "other") as other, Scope(other) as scope:
+        scope.rank = 1
+        other._claims.take(other, scope.rank, [(b"", None)], hold_s=60)
+        scope.rank = 0
+        ends_the_claim = SimpleNamespace(
+            monotonic_ns=time.monotonic_ns, sleep=lambda _: other._claims.release(other, 1)
+        )
+        monkeypatch.setattr(claims, "time", ends_the_claim)
+
+        def pairs():
+            other.put(b"progress", b"1")
+            yield b"k", b"1"
+
+        await db.update(pairs())
+    assert await db.get(b"k") == b"1"
 
 
 async def test_a_cancelled_read_delays_no_write(db, monkeypatch):
@@ -466,6 +506,35 @@ async def test_a_cancelled_pop_does_not_replace_the_next_write_of_its_transactio
         txn.put(b"large", b"later")
     await asyncio.to_thread(db._host.pool.shutdown)  # waits for the pop
     assert await txn.get(b"large") == b"later"
+
+
+@pytest.mark.parametrize("method", ["pop", "popitem"])
+async def test_a_put_is_not_lost_inside_the_pop_of_another_task(db, method):
+    entered, written = threading.Event(), threading.Event()
+
+    def decode(data):
+        entered.set()
+        written.wait(0.05)  # This ends early only if the put does not wait.
+        return data
+
+    await (await db.family("f")).put(b"k", LARGE)
+    txn = db.transaction()
+    view = txn.typed(key=bytes, value=(bytes, decode)).family("f")
+    popping = asyncio.create_task(view.pop(b"k") if method == "pop" else view.popitem())
+    await async_until(entered.is_set)
+    view.put(b"k", b"later")
+    written.set()
+    assert await popping in (LARGE, (b"k", LARGE))
+    assert await view.get(b"k") == b"later"
+
+
+async def test_a_view_in_a_transaction_makes_no_codecs(db, monkeypatch):
+    view = (await db.family("f")).typed(key=(str, datetime), value=int)
+    monkeypatch.delattr(typed, "key_codec")
+    async with db.transaction() as txn:
+        view.within(txn).put(("a", datetime(2026, 1, 1)), 1)
+    async with db.snapshot() as snapshot:
+        assert await view.within(snapshot).get(("a", datetime(2026, 1, 1))) == 1
 
 
 async def test_one_thread_keeps_the_order_of_all_tasks(tmp_path):
