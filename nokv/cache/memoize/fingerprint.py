@@ -60,6 +60,7 @@ _MARSHAL_VERSION = 2  # Later versions of that format depend on which objects ar
 _PICKLE_PROTOCOL = 4
 _ANY_USE = Usage(is_read=True)
 _CALLED = Usage(is_called=True)
+_CACHED_FUNCTION = type(functools.cache(len))
 _VOUCHED = "?"  # stands for an object without a value that a library's decorator holds
 _BUILT_IN = (str, bytes, int, float, tuple, list, dict, set, frozenset, deque)
 _MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
@@ -80,7 +81,7 @@ _VIEWS: dict[type, Callable[[Any], Any]] = {
     type({}.items()): list,
     memoryview: lambda view: (view.format, view.shape, view.tobytes()),
     ContextVar: lambda variable: (variable.name, variable.get(...)),
-    functools.partial: lambda call: (call.func, call.args, call.keywords),
+    functools.partial: lambda call: (call.func, call.args, call.keywords, _given_attributes(call)),
 }
 
 
@@ -194,6 +195,8 @@ class Fingerprint:
             return f"{cls.__name__}({self._items(parts)}){self._attributes(value, kind_of(cls), usage)}"
 
         # 2. Code, and the objects that a name identifies
+        if cls is FunctionType and usage.is_read:
+            return self.function(value) + self._function_attributes(value)
         if cls is FunctionType or cls is MethodType or cls is BuiltinFunctionType:
             return self.function(value)
         if issubclass(cls, type):
@@ -353,6 +356,10 @@ class Fingerprint:
         cls = type(value)
         if kind.package in _NEVER_DATA or _is_sentinel(value, kind):
             raise self._refusal(value)
+        if isinstance(value, BaseException) and any((value.__traceback__, value.__cause__, value.__context__)):
+            raise self._refusal(value)  # Pickle leaves these out.
+        if self._role is Role.ARGUMENT and cls is _CACHED_FUNCTION:
+            return self.function(value)
         # A library such as pandas knows which attributes of its values are mere caches. The program's own
         # `__getstate__` is not asked, because it often leaves out the connection that tells two objects apart.
         knows_state = kind.has_equality and kind.has_pickle_hook and is_library(cls.__module__, self._package)
@@ -369,6 +376,8 @@ class Fingerprint:
         except TypeError as error:
             raise self._refusal(value) from error
         if isinstance(parts, str):  # the name of a global
+            if not _is_named_by(value, parts):
+                raise self._refusal(value)
             return f"{self._class_name(cls)}({getattr(value, '__module__', None)!r},{parts!r})"
         make, arguments, state, items, pairs = (*parts, None, None, None)[:5]
         # A method that makes the object is only named, because its code and `self` say nothing about the value.
@@ -485,6 +494,15 @@ class Fingerprint:
             return state + inner
         return f"def {'__main__' if module == '__mp_main__' else module}.{_code_text(code)}({state}{inner})"
 
+    def _function_attributes(self, function: FunctionType) -> str:
+        """Return the text of what the receiver of a function can read from it, without calling it."""
+        if self._role is Role.VOUCHED or not self._is_own(function):
+            return ""
+        labels = [self._watched(function, name) for name in ("__name__", "__doc__", "__annotations__")]
+        if not self._watched(function, "", lambda owner, _: bool(_given_attributes(owner))):
+            return repr(labels)
+        return repr(labels) + self._members(function, _given_attributes(function), _ANY_USE)
+
     def _callable_object(self, function: Any, with_code: bool, ignored: Collection[object]) -> str:
         """Do the work of `function` for a class, or for an object with `__call__`."""
         cls: Any = type(function)
@@ -556,11 +574,12 @@ class Fingerprint:
         """Return the text of a default, a captured variable or `self`. It is empty if the value cannot matter."""
         if usage.only_counts_in(value):
             return ""
-        text = self.text(value, _ANY_USE if type(value) is FunctionType else usage)
+        use_of_function = _ANY_USE if usage.is_read else _CALLED
+        text = self.text(value, use_of_function if type(value) is FunctionType else usage)
         # A library's decorator keeps its statistics in the attributes of its wrapper.
         has_attributes = type(value) is FunctionType and self._role is not Role.VOUCHED
         if has_attributes and (names := [name for name in usage.parts if name not in _OUR_ATTRIBUTES]):
-            text += self._members(value, {name: vars(value).get(name) for name in names}, usage)
+            text += self._members(value, {name: getattr(value, name, None) for name in names}, usage)
         return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
 
     def _watched(self, owner: object, name: str, read: Callable[[Any, str], Any] = getattr) -> Any:
@@ -585,6 +604,23 @@ def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, An
             if type(table) is dict:
                 named = {name: table[name] for name in usage.parts if name in table} | named
     return named
+
+
+def _given_attributes(function: object) -> dict[str, Any]:
+    """Return the attributes that the program has set on a function or a partial."""
+    attributes = vars(function).copy()
+    return {name: item for name, item in attributes.items() if not name.startswith("__") and name != "cache_clear"}
+
+
+def _is_named_by(value: object, name: str) -> bool:
+    """Return True if `name`, by which pickle would store an object, can stand for no other one."""
+    module = getattr(value, "__module__", None)
+    if module is None:  # as with the universal functions of SciPy
+        return name.isidentifier()
+    return (
+        functools.reduce(lambda owner, part: getattr(owner, part, None), name.split("."), sys.modules.get(module))
+        is value
+    )
 
 
 def _is_bookkeeping(value: object) -> bool:

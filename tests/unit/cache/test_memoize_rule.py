@@ -296,6 +296,55 @@ def test_an_attribute_of_a_captured_function_is_a_captured_value(cache):
         assert rate() == helper.rate
 
 
+def labelled(name, value):
+    def function():
+        pass
+
+    setattr(function, name, value)
+    return function
+
+
+@pytest.mark.parametrize("name", ["rate", "__name__", "__doc__"])
+def test_what_can_be_read_from_a_function_counts_if_it_is_an_argument_or_passed_on(cache, name):
+    read = cache.memoize()(lambda function: getattr(function, name))
+
+    def make(function):
+        return cache.memoize()(lambda: getattr(function, name))
+
+    for value in "aba":
+        assert read(labelled(name, value)) == make(labelled(name, value))() == value
+    assert cache.stats()["hits"] == 2
+
+
+def test_an_attribute_that_a_function_gets_later_counts(cache):
+    function = labelled("__doc__", None)
+    read = cache.memoize()(lambda: getattr(function, "rate", 0))
+    assert read() == 0
+    function.rate = 1
+    assert read() == 1
+
+
+def test_arguments_that_pickle_would_not_tell_apart_share_nothing(cache):
+    def with_rate(rate):
+        call = functools.partial(int)
+        call.rate = rate
+        return call
+
+    def with_cause(cause):
+        error = ValueError()
+        error.__cause__ = KeyError(cause)
+        return error
+
+    for make, read in (
+        (with_rate, lambda call: call.rate),
+        (with_cause, lambda error: error.__cause__.args[0]),
+        (lambda value: functools.cache(lambda: value), lambda function: function()),
+        (lambda value: numpy.frompyfunc(lambda _: value, 1, 1), lambda function: function(0)),
+    ):
+        memoized = cache.memoize()(read)
+        assert [memoized(make(value)) for value in (1, 2)] == [1, 2]
+
+
 def test_reading_a_captured_data_frame_does_not_change_the_key(cache):
     frame = pytest.importorskip("pandas").DataFrame({"price": [1, 2], "name": ["pen", "ink"]})
     total = cache.memoize()(lambda: int(frame.price.sum() + frame.loc[0].price + frame["name"].str.len().sum()))
