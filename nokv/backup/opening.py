@@ -16,7 +16,7 @@ from nokv.engine.directory.mode import collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 
-__all__ = ["open_directory", "require_readable"]
+__all__ = ["open_directory", "open_for_keys", "require_readable"]
 
 
 def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
@@ -38,6 +38,15 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
             raise
         hint = "it is being served: name its cluster with --db, or ask the process (stats --expvar)"
         raise Locked(str(error), hint=hint) from None
+
+
+def open_for_keys(workdir: str, *, write: bool) -> nokv.DB:
+    """Open an existing directory for a command that reads or writes keys as a program would. Every write is synced."""
+    require_readable(workdir, write=write)
+    db = open_directory(workdir, write=write, join=True)
+    if write:
+        db.durability = "sync"
+    return db
 
 
 def require_readable(workdir: str, *, write: bool) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.errors import NoKVError, NotFound, UsageError
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 __all__ = ["Connection", "connection_names", "connection_of", "connections_path", "is_connection_name"]
 
@@ -21,6 +23,8 @@ class Connection(NamedTuple):
 
 def connections_path() -> Path:
     """Return the path of connections.toml, which need not exist."""
+    from pathlib import Path  # Every command imports this module, and few name a connection.
+
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "nokv", "connections.toml")
 
 

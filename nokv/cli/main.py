@@ -47,7 +47,7 @@ from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-__all__ = ["Interrupted", "LazyGroup", "cli", "explained", "main", "report_error", "run", "run_command"]
+__all__ = ["Interrupted", "LazyGroup", "cli", "explained", "main", "report_error", "report_failure", "run", "run_command"]
 
 
 class LazyGroup(click.Group):
@@ -439,15 +439,15 @@ def _run_command(
         if isinstance(stop, SystemExit) and not click_saw_broken_pipe:
             raise
         if not is_output_unread():  # It was another pipe, such as the FILE of an export, which now lacks rows.
-            return _report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)
+            return report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)
         discard_output()  # The reader has all that it wants, so exit silently like other filters.
         return 0
     except (Exception, KeyboardInterrupt) as error:  # the top level reports every error
-        return _report_failure(error, argv, report)
+        return report_failure(error, argv, report)
 
 
-def _report_failure(
-    error: BaseException, argv: list[str] | None, report: Callable[[NoKVError, str], None] | None
+def report_failure(
+    error: BaseException, argv: list[str] | None, report: Callable[[NoKVError, str], None] | None = None
 ) -> int:
     """Report the exception that has ended a command, and return its exit code."""
     words = sys.argv[1:] if argv is None else argv

@@ -394,12 +394,9 @@ def open_data(target: Target, *, write: bool, timeout_s: float) -> Iterator[Any]
         with connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir()) as client:
             yield client if target.family is None else client.family(target.family)
         return
-    from nokv.backup.opening import open_directory, require_readable
+    from nokv.backup.opening import open_for_keys
 
-    require_readable(target.workdir, write=write)
-    with open_directory(target.workdir, write=write, join=True) as db:
-        if write:
-            db.durability = "sync"
+    with open_for_keys(target.workdir, write=write) as db:
         yield db if target.family is None else db.family(target.family)
 
 

@@ -12,7 +12,6 @@ import json
 import os
 import re
 from enum import Enum, auto
-from pathlib import Path
 from typing import NamedTuple
 
 from nokv.api.literal import format_literal, has_form, parse_literal, quote_bytes, quote_text
@@ -98,7 +97,7 @@ class Token(NamedTuple):
         if self.kind == "single":
             return text[1:-1].encode("utf-8", "surrogateescape")
         if text.startswith('@"'):
-            return Path(os.path.expanduser(os.fsdecode(parse_literal(text[1:])))).read_bytes()
+            return _contents(os.path.expanduser(os.fsdecode(parse_literal(text[1:]))))
         if text.startswith(("0x", "0X")) and forms is not Forms.ALL:
             is_short_hex = re.fullmatch(r"(?:[0-9a-fA-F]{2}){1,32}", text[2:])
             raise _ambiguous(text, "bytes", quote_bytes(parse_literal(text) if is_short_hex else b"\x00\xff"))
@@ -108,7 +107,7 @@ class Token(NamedTuple):
             if text.startswith("@") and "\0" not in text and os.path.isfile(path := os.path.expanduser(text[1:])):
                 if forms is not Forms.ALL:
                     raise _ambiguous(text, "the contents of a file", file_word(text[1:]))
-                return Path(path).read_bytes()
+                return _contents(path)
         return parse_literal(text)
 
     def argument(self, *, is_value: bool = False, forms: Forms = Forms.NAMED, prompt: bool = False) -> str:
@@ -144,6 +143,12 @@ class Token(NamedTuple):
         if "\0" in text:
             raise UsageError("only keys and values may hold a zero byte")
         return os.path.expanduser(text) if self.kind == "bare" else text
+
+
+def _contents(path: str) -> bytes:
+    from pathlib import Path  # Every data command imports this module, and few read a file.
+
+    return Path(path).read_bytes()
 
 
 def file_word(path: str) -> str:
