@@ -13,14 +13,13 @@ import time
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from nokv._ext.text.pages import lasting_pairs, page_bytes
 from nokv.api.literal import format_literal
-from nokv.backup.transfer.bulk import BulkRows, Pair, StageProgress, pages_of
+from nokv.backup.transfer.bulk import BulkRows, StageProgress, pages_of
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
@@ -105,7 +104,7 @@ class Copy:
         self._source = source
         self._meter = meter
         self._is_whole = prefix is None and not drop_ttl
-        self._families = {name: _FamilyCopy(store, prefix, drop_ttl, meter) for name, store in stores.items()}
+        self._families = {name: _FamilyCopy(name, store, prefix, drop_ttl, meter) for name, store in stores.items()}
 
     def losses(self, target: BulkRows) -> Changes:
         """Count what `run` would overwrite and delete. This reads only up to the last key of the target."""
@@ -129,8 +128,8 @@ class Copy:
         changes, digest = Changes(), ContentDigest()
         targets = [target if name == PLAIN_NAME else target.family(name, create=True) for name in self._families]
         took_tables = self._is_whole and target.take_tables(self._source, self._meter.show_tables)
-        for (name, family), there in zip(self._families.items(), targets, strict=True):
-            family.run(there, changes, partial(digest.add, family=name), replace=replace, is_new=took_tables)
+        for family, there in zip(self._families.values(), targets, strict=True):
+            family.run(there, changes, digest, replace=replace, is_new=took_tables)
         if took_tables:  # Their rows were equal when they were compared.
             changes.added, changes.unchanged = changes.added + changes.unchanged, 0
         return changes, digest
@@ -149,35 +148,36 @@ def _existing(target: BulkRows, name: str) -> BulkRows | None:
 class _FamilyCopy:
     """The work of `Copy` for one family. Each method adds to the `changes` that it is given."""
 
-    def __init__(self, source: BulkRows, prefix: bytes | None, drop_ttl: bool, meter: _Meter) -> None:
+    def __init__(self, name: str, source: BulkRows, prefix: bytes | None, drop_ttl: bool, meter: _Meter) -> None:
+        self._name = name
         self._source = source
         self._prefix = prefix
         self._drop_ttl = drop_ttl
-        self._with_progress = meter.watch
+        self._meter = meter
 
     def losses(self, target: BulkRows, changes: Changes) -> None:
-        there = self._with_progress("compared", self._pages_of(target))
+        there = self._meter.begin("compared").watch(self._pages_of(target))
         for rows, present in _aligned(self._pages(), there, whole_source=False):
             changes.count_page(rows, present)
 
     def plan(self, target: BulkRows | None, check: Callable[[list[Row]], None], changes: Changes) -> None:
         there = () if target is None else self._pages_of(target)
-        for rows, present in _aligned(self._with_progress("compared", self._pages()), there):
+        for rows, present in _aligned(self._meter.begin("compared").watch(self._pages()), there):
             to_write, _to_delete = changes.count_page(rows, present)
             for row in to_write:
                 check([row])
 
-    def run(
-        self, target: BulkRows, changes: Changes, seen: Callable[[list[Pair]], None], *, replace: bool, is_new: bool
-    ) -> None:
-        """Write the differences page by page, and read the target back. `seen` gets all pairs of the source.
+    def run(self, target: BulkRows, changes: Changes, digest: ContentDigest, *, replace: bool, is_new: bool) -> None:
+        """Write the differences page by page, and read the target back. `digest` gets all pairs of the source.
 
         `is_new` says that nobody else can write to the target, and that this copy has brought all rows that it has.
         """
+        copied = self._meter.begin("copied")
+        start = self._pass_equal_pages(target, changes, digest, copied) if is_new else b""
         lasting = ContentDigest()  # of the source's rows that do not expire, and that must be read back
         expiring = False  # the source also has rows that do
         unchecked = None  # the first key that must be read back
-        for rows, present in _aligned(self._with_progress("copied", self._pages()), self._pages_of(target)):
+        for rows, present in _aligned(copied.watch(self._pages(start)), self._pages_of(target, start)):
             # 1. Count the page, and write the differences.
             to_write, to_delete = changes.count_page(rows, present)
             if changes.first_loss is not None and not replace:
@@ -191,7 +191,7 @@ class _FamilyCopy:
 
             # 2. Add the source's rows to the digests.
             pairs = lasting_pairs(rows)
-            seen(pairs if len(pairs) == len(rows) else [(key, value) for key, value, _ in rows])
+            digest.add(pairs if len(pairs) == len(rows) else [(key, value) for key, value, _ in rows], self._name)
             expiring = expiring or len(pairs) < len(rows)
             if unchecked is None and not (is_new and rows == present):
                 unchecked = min(side[0][_KEY] for side in (rows, present) if side)
@@ -201,6 +201,17 @@ class _FamilyCopy:
         if unchecked is not None or not is_new:
             self._read_back(target, lasting, unchecked if is_new else None, expiring=expiring)
 
+    def _pass_equal_pages(self, target: BulkRows, changes: Changes, digest: ContentDigest, copied: _Pass) -> bytes:
+        """Count the first pages, which are equal after tables were taken. Return the key at which the rest begins."""
+        start = b""
+        for page, present in zip(self._source.packed_pages(), target.packed_pages(), strict=False):
+            if page != present or page.next_key is None:
+                break
+            start = page.next_key
+            changes.unchanged += page.keys
+            copied.add(page.keys, digest.add_page(page.data, page.keys, self._name), start)
+        return start
+
     def _read_back(self, target: BulkRows, expected: ContentDigest, start: bytes | None, *, expiring: bool) -> None:
         """Raise PreconditionFailed unless the target equals the source from `start` on.
 
@@ -208,7 +219,7 @@ class _FamilyCopy:
         """
         found = ContentDigest()
         wanted = filter(None, map(_expiring_rows, self._pages(start))) if expiring else ()
-        for rows, page in _aligned(wanted, self._with_progress("read back", self._pages_of(target, start))):
+        for rows, page in _aligned(wanted, self._meter.begin("read back").watch(self._pages_of(target, start))):
             pairs = lasting_pairs(page)
             found.add(pairs)
             for row, present in _matches(rows, page) if rows or len(pairs) < len(page) else ():
@@ -229,37 +240,53 @@ class _FamilyCopy:
         return ([(key, value, None) for key, value, _ in page] for page in pages) if self._drop_ttl else pages
 
     def _pages_of(self, store: BulkRows, start: bytes | None = None) -> Iterator[list[Row]]:
-        return pages_of(store.rows(start, prefix=self._prefix))
+        return pages_of(store.rows(start or None, prefix=self._prefix))
 
 
+@dataclass(slots=True)
 class _Meter:
     """Reports the rows of each pass over all families: to `progress` if there is one, and otherwise in lines."""
 
-    def __init__(self, say: Callable[[str], None], progress: StageProgress | None, total: int) -> None:
-        self._say = say
-        self._progress = progress
-        self._total = total
-        self._earlier: Counter[str] = Counter()  # the bytes of the finished families, by action
+    say: Callable[[str], None]
+    progress: StageProgress | None
+    total: int
+    done: Counter[str] = field(default_factory=Counter)  # the bytes of all families so far, by action
 
     def show_tables(self, done_bytes: int, total_bytes: int) -> None:
-        if self._progress is not None:
-            self._progress("copied tables", done_bytes, total_bytes)
+        if self.progress is not None:
+            self.progress("copied tables", done_bytes, total_bytes)
 
-    def watch(self, action: str, pages: Iterable[list[Row]]) -> Iterator[list[Row]]:
-        """Yield the same pages, and report progress from time to time."""
-        began = said = time.monotonic()
-        size = count = 0
+    def begin(self, action: str) -> _Pass:
+        return _Pass(self, action)
+
+
+class _Pass:
+    """Counts the rows of one pass over one family, and reports them from time to time."""
+
+    def __init__(self, meter: _Meter, action: str) -> None:
+        self._meter = meter
+        self._action = action
+        self._began = self._said = time.monotonic()
+        self._keys = self._bytes = 0
+
+    def watch(self, pages: Iterable[list[Row]]) -> Iterator[list[Row]]:
+        """Yield the same pages, and count them."""
         for page in pages:
             yield page
-            size += page_bytes(page)
-            count += len(page)
-            if self._progress is not None:
-                self._progress(action, self._earlier[action] + size, self._total)
-            elif (now := time.monotonic()) - said > SAY_EVERY_S:
-                said = now
-                rate, where = count / (now - began), format_literal(page[-1][_KEY], limit=40)
-                self._say(f"{action} {count:,} keys, {size / 2**20:,.1f} MiB, {rate:,.0f} keys a second, at {where}")
-        self._earlier[action] += size
+            self.add(len(page), page_bytes(page), page[-1][_KEY])
+
+    def add(self, keys: int, size: int, reached: bytes) -> None:
+        meter, action = self._meter, self._action
+        self._keys += keys
+        self._bytes += size
+        meter.done[action] += size
+        if meter.progress is not None:
+            meter.progress(action, meter.done[action], meter.total)
+        elif (now := time.monotonic()) - self._said > SAY_EVERY_S:
+            self._said = now
+            amount = f"{self._keys:,} keys, {self._bytes / 2**20:,.1f} MiB"
+            rate, where = self._keys / (now - self._began), format_literal(reached, limit=40)
+            meter.say(f"{action} {amount}, {rate:,.0f} keys a second, at {where}")
 
 
 def _aligned(

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 from nokv._ext.text.pages import paged
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["BulkRows", "Pair", "StageProgress", "is_full", "pages_of"]
+__all__ = ["BulkRows", "PackedPage", "Pair", "StageProgress", "is_full", "pages_of"]
 
 _Row = TypeVar("_Row", bound=tuple[Any, ...])
 Pair = tuple[bytes, bytes]
@@ -24,6 +24,14 @@ StageProgress = Callable[[str, int, int], None]
 
 PAGE_ROWS = 1000
 PAGE_BYTES = 1 << 20
+
+
+class PackedPage(NamedTuple):
+    """Consecutive pairs in the form that a `ContentDigest` hashes. `next_key` is None for the last page."""
+
+    data: bytes
+    keys: int
+    next_key: bytes | None
 
 
 def is_full(rows: int, value_bytes: int) -> bool:
@@ -92,6 +100,12 @@ class BulkRows(ABC):
         Return True if any were copied. The families of `source` must exist here. `progress` gets the bytes that
         are done, and their total."""
         return False
+
+    def packed_pages(self) -> Iterator[PackedPage]:
+        """Yield all pairs without an object for each, or nothing unless this is a directory in which none expires.
+
+        Nobody may write to it meanwhile."""
+        return iter(())
 
     @abstractmethod
     def close(self) -> None: ...

@@ -48,6 +48,16 @@ class ContentDigest:
         """Hash entries that `pack_pairs_for_digest` has packed, without counting them."""
         self._state.update(packed)
 
+    def add_page(self, packed: bytes, count: int, family: str) -> int:
+        """Like `add`, for `count` entries that are packed already. Return the size of their keys and values."""
+        if count:
+            hashed = self if family == "plain" else self._families.setdefault(family, ContentDigest())
+            hashed.add_packed(packed)
+        size = len(packed) - 8 * count  # Each key and each value follows a length of four bytes.
+        self.keys += count
+        self.bytes += size
+        return size
+
     def add_directory(self, db: DB, families: Iterable[str], expired_ms: int) -> Iterator[int]:
         """Add these families of a directory that is not written, without the values that expire by `expired_ms`.
 
@@ -55,12 +65,7 @@ class ContentDigest:
         """
         for name in families:
             for walk in walks(db, db.sequence, db.family(name).id, expired_ms=expired_ms):
-                packed, count = walk.packed()
-                if count:
-                    family = self if name == "plain" else self._families.setdefault(name, ContentDigest())
-                    family.add_packed(packed)
-                self.keys += count
-                self.bytes += len(packed) - 8 * count  # Each key and each value follows a length of four bytes.
+                self.add_page(*walk.packed(), name)
                 yield self.keys
 
     def through(self, entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import nokv
 from nokv._ext.text.pages import lasting_pairs, page_bytes, without_expiry
 from nokv.api.arguments import scan_range
-from nokv.backup.transfer.bulk import BulkRows, Pair, pages_of
+from nokv.backup.transfer.bulk import BulkRows, PackedPage, Pair, pages_of
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.server_api import may_expire, new_batch
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DirectoryRows"]
 
+PACKED_PAGE_BYTES = 512 << 10  # A copy compares and hashes two such pages while they are in the processor's cache.
 MAPPED_BYTES_MAX = 16 << 20
 """After this many bytes of rows the mapped tables are released, so the process does not grow with the directory."""
 
@@ -123,6 +124,15 @@ class DirectoryRows(BulkRows):
         from nokv.engine.tools.table_copy import copy_tables
 
         return copy_tables(source._db, self._db, progress) > 0
+
+    def packed_pages(self) -> Iterator[PackedPage]:
+        from nokv.cluster.mvcc.walks import walks
+
+        if not may_expire(self._db):
+            family = 0 if self._family is None else self._family.id
+            for walk in walks(self._db, self._db.sequence, family, page_bytes=PACKED_PAGE_BYTES):
+                data, keys = walk.packed()
+                yield PackedPage(data, keys, walk.next_key)
 
     def close(self) -> None:
         self._db.close()

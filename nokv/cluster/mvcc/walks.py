@@ -14,12 +14,14 @@ RESIDENT_PAGES_MAX = 8
 """The mapped tables are released after this many pages, so the process does not grow with the directory."""
 
 
-def walks(db: Store, sequence: int, family: int, *, expired_ms: int = 0) -> Iterator[Walk]:
+def walks(
+    db: Store, sequence: int, family: int, *, expired_ms: int = 0, page_bytes: int | None = None
+) -> Iterator[Walk]:
     """Yield a walk for each page. The caller runs one before it takes the next. Resident memory stays bounded."""
     start: bytes | None = b""
     pages = 0
     while start is not None:
-        walk = Walk(db, sequence, family, start, None, bytes_max=PAGE_BYTES, expired_ms=expired_ms)
+        walk = Walk(db, sequence, family, start, None, bytes_max=page_bytes or PAGE_BYTES, expired_ms=expired_ms)
         yield walk
         start, pages = walk.next_key, pages + 1
         if start is None or pages % RESIDENT_PAGES_MAX == 0:

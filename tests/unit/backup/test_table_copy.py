@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.backup.copy import Copy
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.backup.transfer.directory import DirectoryRows
 from nokv.engine.tools.table_copy import copy_tables
 from tests.e2e.helpers.commands import call, ok
@@ -81,6 +83,29 @@ def test_a_copy_equals_its_source_whichever_tables_it_takes(name):
         db.put(b"k0007", b"newer")
         db.compact()
         assert db.get(b"k0007") == b"newer" and not db.verify().damaged
+
+
+@pytest.mark.parametrize("unflushed", [None, b"a", b"k1500+", b"z"])
+def test_pages_are_compared_whole_up_to_the_first_row_that_no_table_has_brought(unflushed, monkeypatch):
+    monkeypatch.setattr("nokv.backup.transfer.directory.PACKED_PAGE_BYTES", 2000)
+    rows = sorted(ROWS.items())
+    with nokv.open("source") as db:
+        for part in (rows[:1501], rows[1501:]):
+            db.put_many(part)
+            db.flush()
+        if unflushed:
+            db.put(unflushed, b"1")
+        db.sync()
+        with DirectoryRows(nokv.open("source", read_only=True)) as source, DirectoryRows(nokv.open("target")) as target:
+            reported = []
+            job = Copy(source, prefix=None, drop_ttl=False, say=print, progress=lambda *stage: reported.append(stage))
+            changes, digest = job.run(target, replace=False)
+            expected = ContentDigest()
+            expected.add(list(source.pairs()))
+    assert contents("target") == contents("source")
+    assert (digest.digest, digest.keys, digest.bytes) == (expected.digest, expected.keys, expected.bytes)
+    assert (changes.added, changes.unchanged) == (expected.keys, 0)
+    assert [done for action, done, _ in reported if action == "copied"][-1] == expected.bytes
 
 
 def test_a_damaged_table_is_reported_and_not_copied():
