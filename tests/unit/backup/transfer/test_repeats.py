@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from nokv._ext.text.keyset import LEVELS, KeySet
 from nokv.backup.transfer import repeats
 from nokv.backup.transfer.repeats import RepeatedKeys
 from tests.e2e.helpers.commands import call, ok
@@ -41,8 +42,6 @@ def test_the_result_counts_replaced_rows(tmp_path, name, more):
 def test_the_count_is_exact_however_far_apart_the_rows_are(monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(repeats, "MEMORY_BYTES_MAX", rng.choice([1, 1000, 10**6]))
-    monkeypatch.setattr(repeats, "BLOCK_BYTES", 300)
-    monkeypatch.setattr(repeats, "RUNS_MAX", 3)
     keys = [b"%d" % n if n else b"" for n in rng.sample(range(400), 300)]
     keys += rng.choices(keys, k=rng.choice([0, 1, 200]))
     rng.choice([list.sort, rng.shuffle])(keys)
@@ -52,6 +51,30 @@ def test_the_count_is_exact_however_far_apart_the_rows_are(monkeypatch, seed):
         found.finish()
     assert found.count == len(keys) - 300
     assert Counter(keys)[found.example] > 1 if found.count else found.example is None
+
+
+@pytest.mark.parametrize(("bytes_max", "example"), [(10**6, b"7"), (1, b"3")])
+def test_the_example_is_the_first_repeat_among_recent_keys_or_else_the_least(monkeypatch, bytes_max, example):
+    monkeypatch.setattr(repeats, "MEMORY_BYTES_MAX", bytes_max)
+    with closing(RepeatedKeys()) as found:
+        found.add([b"%d" % n for n in range(10)])
+        found.add([b"7", b"3", b"9"])
+        found.finish()
+    assert (found.count, found.example) == (3, example)
+
+
+@pytest.mark.parametrize("level", range(LEVELS))
+def test_a_set_that_has_grown_keeps_its_keys_through_a_split(level):
+    keys = [b"%d," % n * (1 + n % 5) for n in range(5000)] + [b"", bytes(70_000)]
+    first, second = KeySet(), KeySet()
+    for start in range(0, len(keys), 500):
+        assert first.add(keys[start : start + 500]) == ([], [])
+    assert (len(first), first.key_bytes) == (len(keys), sum(map(len, keys)))
+    parts = first.split(level)
+    assert max(map(len, parts)) < 75_000 and not any(map(second.add_records, parts))
+    assert second.add([*keys, b"new", b"new"]) == (keys, [b"new"])
+    with pytest.raises(ValueError, match="cut off"):
+        second.add_records(max(parts)[:-1])
 
 
 @pytest.mark.long(ci=True)
