@@ -27,13 +27,31 @@ ENTRIES_MAX = 4096
 _CHECKSUM = struct.Struct("<I")
 _HEADER = struct.Struct("<BHI")  # version, entries, size of the compressed body
 _BODY_AT = _CHECKSUM.size + _HEADER.size
+_STORED_HEADER = struct.Struct("<BHH")  # the kind of a block of deflate, its size, and the complement of that
+_LAST_STORED_BLOCK = 1
+_STORED_BYTES_MAX = 0xFFFF
 
 
-def encode_frame(keys: list[bytes], items: list[bytes]) -> bytes:
-    """Return the frame for sorted keys and their items."""
-    body = zlib.compress(join_parts(keys + items), level=1)
+def encode_frame(keys: list[bytes], items: list[bytes], *, are_hashes: bool = False) -> bytes:
+    """Return the frame for sorted keys and their items. `are_hashes` says that the items cannot be compressed."""
+    plain = join_parts(keys + items)
+    if are_hashes:
+        body = _compress_beginning(plain, len(plain) - min(sum(map(len, items)), _STORED_BYTES_MAX))
+    else:
+        body = zlib.compress(plain, level=1)
     checked = _HEADER.pack(VERSION, len(keys), len(body)) + body
     return _CHECKSUM.pack(crc32c(checked)) + checked
+
+
+def _compress_beginning(plain: bytes, size: int) -> bytes:
+    """Return a zlib stream that compresses the first `size` bytes, and has the rest as a stored block of deflate.
+
+    zlib would take longer for random bytes than for all keys, and Python cannot change its level within a stream."""
+    packer = zlib.compressobj(level=1)
+    beginning = packer.compress(plain[:size]) + packer.flush(zlib.Z_SYNC_FLUSH)  # which ends at a whole byte
+    rest = plain[size:]
+    header = _STORED_HEADER.pack(_LAST_STORED_BLOCK, len(rest), len(rest) ^ _STORED_BYTES_MAX)
+    return beginning + header + rest + zlib.adler32(plain).to_bytes(4, "big")
 
 
 def decode_frame(data: bytes, offset: int, path: str) -> tuple[list[bytes], list[bytes], int]:

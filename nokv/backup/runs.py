@@ -129,7 +129,7 @@ class RunWriter:
             count = max(BLOCK_ENTRIES // 2, 1) if self._run else BLOCK_ENTRIES
             while sum(map(len, keys[:count] + items[:count])) > FRAME_BYTES:
                 count //= 2
-            frame = encode_frame(keys[:count], items[:count])
+            frame = encode_frame(keys[:count], items[:count], are_hashes=not self._run)  # A base has no deletes.
             offset = len(self._keys_file.getvalue())
             self._blocks.add(keys[0], _LOCATION.pack(self._keys_file_count + 1, offset, len(frame)))
             self._keys_file.write(frame)

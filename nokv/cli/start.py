@@ -103,7 +103,7 @@ def _is_for_a_script(command: _Plain) -> bool:
 
 
 def _is_database_folder(path: str) -> bool:
-    """Return True for a readable folder that cannot be taken for a named connection, a home, an address or a cluster."""
+    """Return True for a readable folder that is not a cluster, nor looks like `@NAME`, `~` or an address."""
     is_folder = bool(re.fullmatch(r"[^@~:][^:]*", path)) and os.path.isdir(path) and os.access(path, os.R_OK)
     return is_folder and not os.path.exists(os.path.join(path, "cluster.json"))
 
