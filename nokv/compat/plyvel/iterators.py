@@ -174,21 +174,27 @@ class Iterator(BaseIterator):
     def _right(self) -> Any:
         """Step over the entry to the right, and return it. Raises StopIteration at the end."""
         it = self._open_position()
-        with iterator_errors:
+        try:
             if it.valid:
                 item = self._item(it)
                 it.next()
                 return item
+        except Exception:
+            with iterator_errors:  # Entering it for each entry would take longer than the step.
+                raise
         raise StopIteration
 
     def _left(self) -> Any:
         """Step over the entry to the left, and return it. Raises StopIteration at the start."""
         it = self._open_position()
-        with iterator_errors:
+        try:
             has_moved = it.prev() if it.valid else it.seek_last()
             if has_moved:
                 return self._item(it)
             it.seek_first()  # an invalid position would mean the end, and this iterator is at the start
+        except Exception:
+            with iterator_errors:
+                raise
         raise StopIteration
 
     def _item(self, it: Position) -> Any:
