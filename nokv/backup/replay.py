@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import nokv
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, decode_batch
@@ -36,10 +36,12 @@ from nokv.backup.history import Histories, History
 from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, Storage
 from nokv.backup.times import format_time
-from nokv.backup.upload import Progress
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
+
+if TYPE_CHECKING:
+    from nokv.backup.upload import Progress
 
 __all__ = ["Point", "Summary", "check_chain", "joined_spans", "line_spans", "locate", "replay", "summarise"]
 

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 import nokv
 from nokv._ext.base.crc32c import crc32c
@@ -26,8 +27,6 @@ from nokv.backup.listing import RUNS_FORMAT, Backup, BackupFile
 from nokv.backup.replay import Point, check_chain, locate, replay
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
-from nokv.backup.transfer.bulk import StageProgress
-from nokv.backup.upload import Progress, Say
 from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -42,6 +41,10 @@ from nokv.engine.sst.writing import WrittenTable
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
+
+if TYPE_CHECKING:
+    from nokv.backup.transfer.bulk import StageProgress
+    from nokv.backup.upload import Progress, Say
 
 __all__ = ["Verified", "check_backup", "restore", "restore_point", "verify"]
 
