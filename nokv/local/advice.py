@@ -44,6 +44,12 @@ RESTORE_SITE = Hint(
     note="restores a backup; first run `cluster reset` for the site and on each machine",
 )
 REPLACE_MACHINE = Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=health.IF_LOST)
+RETIRE_COORDINATOR = Hint(
+    "cluster down --db FOLDER",
+    needs=Needs.NOTHING,
+    condition=health.IF_RETIRED,
+    note="on one machine at a time; take that coordinator out of the topology there, and run `cluster up` again",
+)
 
 _IN_A_SITE = {
     health.NEW_STORE.words: Hint("cluster add SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine"),
@@ -62,7 +68,13 @@ _IN_A_SITE = {
 
 def for_machines(hints: Iterable[Hint]) -> list[Hint]:
     """Return the advice for machines that a topology file describes."""
-    return [START_MACHINE if hint.note == health.START_IT else hint for hint in hints]
+    advice = []
+    for hint in hints:
+        if hint.note == health.START_IT:
+            advice.append(START_MACHINE)
+        else:
+            advice.append(RETIRE_COORDINATOR if hint.condition == health.IF_RETIRED else hint)
+    return advice
 
 
 def for_site(hints: Iterable[Hint], roots: Sequence[RootRow], stores: Sequence[StoreRow]) -> list[Hint]:
@@ -75,7 +87,7 @@ def for_site(hints: Iterable[Hint], roots: Sequence[RootRow], stores: Sequence[S
             advice.append(_start(hint, running))
         elif hint.condition == health.IF_LOST and not is_conversion(hint):
             advice.append(REPLACE_MACHINE)
-        else:
+        elif hint.condition != health.IF_RETIRED:  # In a site, a coordinator leaves only with its machine.
             advice.append(_IN_A_SITE.get(hint.words, hint))
     return advice
 

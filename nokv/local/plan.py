@@ -108,14 +108,16 @@ def check_unchanged(cluster: LocalCluster, given: Mapping[str, Any], say: Callab
         hint = f"leave out {option}, or name a new directory with --db"
         return UsageError(f"the cluster in {cluster.directory} {fact}, and {option} cannot change that", hint=hint)
 
-    # 1. No role can have fewer processes than at the creation, and the number of meta-roots cannot change here at all.
+    # 1. The number of meta-roots cannot change here, and there cannot be fewer stores than at the creation. The
+    # coordinators keep no data, so all but one may go.
     for name, role in (("meta_roots", "meta-root"), ("coordinators", "coordinator"), ("stores", "store")):
         has = len(cluster.role(role))
         wanted = given.get(name, has)
         fact = f"has {has} {role}{'s' * (has != 1)}"
-        if wanted < cluster.first_counts.get(role, 0) or (wanted != has and role == "meta-root"):
+        fewest = min(has, 1) if role == "coordinator" else cluster.first_counts.get(role, 0)
+        if wanted < fewest or (wanted != has and role == "meta-root"):
             raise refuse(fact, f"--{role}s {wanted}")
-        if wanted < has:
+        if wanted < has and role == "store":
             say(f"warning  the cluster {fact} by now, and --{role}s {wanted} removes none")
 
     # 2. A cluster of etcd members only has no servers for these options, and the number of members is fixed.
@@ -153,7 +155,8 @@ def is_same_workdir(listed: Path, recorded: str) -> bool:
 
 def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]:
     """Give the processes of a locked cluster the user's options. Return those that had to be stopped for that."""
-    before = cluster.options, cluster.tls_dir, cluster.outside
+    before = cluster.options, cluster.tls_dir, cluster.outside, len(cluster.records)
+    stopped = _remove_coordinators(cluster, given["coordinators"]) if "coordinators" in given else []
     cluster.options = with_server_options(cluster.options, given)
     if given.get("no_tls"):
         cluster.tls_dir = ""
@@ -169,14 +172,33 @@ def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]
         cluster.promotion = replace(cluster.promotion, replicas=given["replicas"])
 
     # The command lines of the servers are made again only if something in them has changed.
-    if (cluster.options, cluster.tls_dir, cluster.outside) == before:
+    if (cluster.options, cluster.tls_dir, cluster.outside, len(cluster.records)) == before:
         return []
-    return cluster.redescribe(
+    return stopped + cluster.redescribe(
         [
             record if record.role == DASHBOARD else replace(record, arguments=cluster.arguments(record))
             for record in cluster.records
         ]
     )
+
+
+def _remove_coordinators(cluster: LocalCluster, count: int) -> list[str]:
+    """Keep at most `count` coordinators, preferably running ones, without saving that yet.
+
+    Return the processes that had to be stopped.
+    """
+    coordinators = cluster.role("coordinator")
+    if len(coordinators) <= count:
+        return []
+    coordinators.sort(key=lambda record: (("running", "dead", "stopped").index(record.state), record.id))
+    leaving = {record.name for record in coordinators[count:]}
+
+    # Those that stay are stopped too, because they would remember the others, and a status would then miss those.
+    stopped = [record.name for record in coordinators if record.is_running]
+    for name in stopped:
+        cluster.stop(name)
+    cluster.records = [record for record in cluster.records if record.name not in leaving]
+    return stopped
 
 
 def with_server_options(options: Options, given: Mapping[str, Any]) -> Options:

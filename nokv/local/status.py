@@ -12,7 +12,7 @@ from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.conversion import is_conversion
 from nokv.admin.maintenance.facts import Facts
-from nokv.admin.maintenance.health import disruptions
+from nokv.admin.maintenance.health import IF_RETIRED, disruptions
 from nokv.admin.maintenance.reports import Health
 from nokv.admin.maintenance.views import cluster
 from nokv.api.hints import Hint, Needs, Target, aimed
@@ -117,7 +117,7 @@ async def folder_status(
         down = [record.name for record in members if states[record.name] != "running" and _is_missed(record, payload)]
         starts = aimed((Hint("cluster start {}", name, needs=Needs.FOLDER) for name in down), target)
         if starts:  # If a process cannot start any more, nothing serves until the cluster is converted without it.
-            advice = [*starts, *filter(is_conversion, advice)]
+            advice = [*starts, *filter(is_conversion, advice), *aimed(_retirement(local), target)]
     elif states or local.outside is None:  # A client's folder has nothing to start.
         advice = [Hint("cluster up --detach", needs=Needs.FOLDER, target=target)]
         if local.outside is None:
@@ -130,6 +130,15 @@ def _starting_stores(local: LocalCluster) -> dict[int, str]:
     """Return the logs of the folder's stores whose processes run and do not listen yet, by their ids."""
     running = [record for record in local.role("store") if record.is_running]
     return {record.id: record.log for record in running if connect_error(record.address, LISTEN_S)}
+
+
+def _retirement(local: LocalCluster) -> list[Hint]:
+    """Return the command that removes the coordinators which were stopped on purpose, if another one runs."""
+    states = [record.state for record in local.role("coordinator")]
+    if local.outside is not None or not {"running", "stopped"}.issubset(states):
+        return []
+    staying = len(states) - states.count("stopped")
+    return [Hint("cluster up --coordinators {} --detach", staying, needs=Needs.FOLDER, condition=IF_RETIRED)]
 
 
 def _is_missed(record: ProcessRecord, status: ClusterStatus) -> bool:

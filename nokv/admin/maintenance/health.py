@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from nokv.admin.maintenance.conversion import convert_without, missing_members
 from nokv.admin.maintenance.facts import (
+    CoordinatorFacts,
     Facts,
     OperationFacts,
     RootFacts,
@@ -43,6 +44,7 @@ __all__ = [
     "FIND_STORES",
     "FIRST_STORE",
     "IF_LOST",
+    "IF_RETIRED",
     "NEW_META_ROOT",
     "NEW_STORE",
     "REBUILD_ROOT",
@@ -97,6 +99,8 @@ START_IT = "start it on its machine"
 """The note of each hint that starts a server which does not answer."""
 IF_LOST = "if it is lost for good"
 """The condition of replacing a store that does not answer."""
+IF_RETIRED = "if the silent coordinator is to stay off"
+"""The condition of the hints after which a coordinator is no longer missed."""
 NEW_STORE = Hint("serve --store-id NEW_ID ...", needs=Needs.NOTHING, note="start another store")
 RECOVER_REGIONS = Hint(
     "region recover --all --workdir STOPPED_STORE",
@@ -357,7 +361,8 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
         yield Finding(Severity.STOPS, text, [Hint("lease")])
     if missing:
         others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
-        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts, is_cause=True)
+        commands = [*starts, *_retirements(facts, silent, answering)]
+        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", commands, is_cause=True)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
         # If no coordinator has the lease, that has been reported above.
@@ -370,6 +375,30 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
             if reach is not None and not reach.is_whole and not coordinator.awaits_conversion:
                 severity = Severity.STOPS if coordinator.holds and not reach.stores else Severity.WEAKENS
                 yield Finding(severity, reach_problem(coordinator.advertised, reach), [_READVERTISE])
+
+
+def _retirements(facts: Facts, silent: list[str], answering: list[CoordinatorFacts]) -> list[Hint]:
+    """Return the next steps after which the silent coordinators are no longer missed.
+
+    The rooted log lists no coordinators. One is missed because the user has named it, or because another one has it in
+    its topology or remembers it (`nokv/cluster/coordinator/discovery.py`).
+    """
+    # The coordinator of a machine that is down is forgotten when that machine's store is removed. A silent store has
+    # advice of its own, but one that has been replaced is no problem, and so has none.
+    hosts = set(map(host_of, silent))
+    down = [store for store in facts.members() if store.error and host_of(store.address) in hosts]
+    if down:
+        replaced = (store for store in down if not _is_silent(store))
+        return [Hint("store remove {}", store.store_id, condition="if its machine stays off") for store in replaced]
+    note = "restart this one, without the silent one in its topology"
+    restarts = [
+        Hint("coordinator --addr {} ...", c.address, needs=Needs.NOTHING, condition=IF_RETIRED, note=note)
+        for c in answering
+        if set(silent).intersection(c.peers)
+    ]
+    others = ",".join(c.address for c in answering)
+    note = "name only these from now on"
+    return restarts or [Hint("status --db {}", others, needs=Needs.CERTIFICATE, condition=IF_RETIRED, note=note)]
 
 
 def reach_problem(address: str, reach: Reach) -> str:

@@ -7,6 +7,9 @@ import sys
 
 import pytest
 
+from nokv.admin.core.system import connect_admin
+from nokv.admin.maintenance.facts import gather
+from nokv.admin.maintenance.health import IF_RETIRED
 from nokv.errors import UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
@@ -68,6 +71,28 @@ def test_the_first_command_still_starts_a_cluster_that_has_grown(tmp_path, is_of
     cluster.add_store()
     check_unchanged(LocalCluster.load(cluster.directory), {"meta_roots": 1, "stores": 2}, lines.append)
     assert lines == ["warning  the cluster has 3 stores by now, and --stores 2 removes none"]
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+def test_the_hint_removes_a_coordinator_that_was_stopped_for_good(tmp_path):
+    folder = tmp_path / "c"
+    ok("cluster", "up", "--db", folder, "--meta-roots=1", "--coordinators=2", "--stores=1", "--detach")
+    try:
+        first, second = LocalCluster.load(folder).coordinator_addresses
+
+        def status(db):
+            return json.loads(ok("cluster", "status", "--db", db, "--json"))
+
+        until(lambda: len(connect_admin([second]).run(gather).coordinators[0].peers) == 2, "they know each other")
+        ok("cluster", "stop", "coordinator-1", "--db", folder)
+        assert any(first in problem for problem in status(second)["problems"])
+        (hint,) = (hint for hint in status(folder)["hints"] if hint["condition"] == IF_RETIRED)
+        ok(*hint["words"], *hint["target"])
+        assert first not in (folder / "cluster.json").read_text()
+        until(lambda: status(folder)["healthy"] and status(second)["healthy"], "the cluster is healthy")
+    finally:
+        ok("cluster", "down", "--db", folder)
 
 
 def test_options_that_would_have_no_effect_are_refused(tmp_path, monkeypatch):

@@ -177,6 +177,24 @@ def test_a_coordinator_that_is_missing(facts: Facts) -> None:
     ]
 
 
+def test_the_hints_lead_away_from_a_coordinator_that_is_to_stay_off(facts: Facts) -> None:
+    def retirements() -> list[str]:
+        return [" ".join(hint.words) for hint in judge(facts)["next"] if hint.condition == health.IF_RETIRED]
+
+    facts.coordinators += [CoordinatorFacts("h:7", error="x"), CoordinatorFacts("h:8", holder="c1")]
+    holder, _, standby = facts.coordinators
+    holder.peers = standby.peers = ("h:7", "h:8", "h:9")
+    assert retirements() == ["coordinator --addr h:9 ...", "coordinator --addr h:8 ..."]
+    holder.peers = ("h:8", "h:9")
+    assert retirements() == ["coordinator --addr h:8 ..."]
+    standby.peers = holder.peers
+    assert retirements() == ["status --db h:9,h:8"]
+    silence(facts, 3, heard_ms=1)  # The whole machine is down, so the advice for its store applies.
+    assert retirements() == []
+    facts.stores[3].state = "offline"
+    assert ("store", "remove", "3") in [hint.words for hint in judge(facts)["next"]]
+
+
 def test_a_holder_of_the_lease_that_does_not_answer_is_none(facts: Facts) -> None:
     facts.coordinators = [
         CoordinatorFacts("h:7", error="x"),
