@@ -65,6 +65,8 @@ async def change_site(admin: Admin, folders: SiteFolders, goal: SiteGoal) -> Sit
         before = folders.load()
         state = await _running_state(admin)
         site, arriving, leaving = _decide(state, before, goal, admin.say)
+        for node in arriving:
+            _check_can_join(state, node)
         await _check(admin, state, before, site, leaving)
         steps = _steps(state, arriving, leaving)
         report = SiteChange(
@@ -185,6 +187,14 @@ async def _check(admin: Admin, state: ClusterState, before: Site, site: Site, le
             await check_repair(admin, Goal(leaving=number))  # The other machines must have room for its replicas.
 
 
+def _check_can_join(state: ClusterState, node: Node) -> None:
+    """Raise PreconditionFailed if the machine's store leaves the cluster or has left it, because that is permanent."""
+    number, host = node.machine.number, node.machine.host
+    if number in state.stores and state.store(number).liveness in ("offline", "tombstone"):
+        hint = Hint("cluster replace SITE {} --with NEW_HOST", host, needs=Needs.NOTHING)
+        raise PreconditionFailed(f"store {number} on {host} has been taken out of the cluster for good", hint=hint)
+
+
 def _steps(state: ClusterState, arriving: Sequence[Node], leaving: Sequence[Node]) -> list[str]:
     """Describe the steps that are left."""
     steps = []
@@ -227,9 +237,10 @@ async def _admit(admin: Admin, folders: SiteFolders, nodes: Sequence[Node]) -> N
 
 
 async def _awaited(admin: Admin, node: Node) -> str:
-    """Return "" if the machine takes part, and otherwise what is missing."""
+    """Return "" if the machine takes part, and otherwise what is missing. Raise PreconditionFailed if it never can."""
     state = await admin.state()
     number = node.machine.number
+    _check_can_join(state, node)
     if number not in _stores_up(state):
         return f"store {number} does not run on {node.machine.host}"
     if node.has_meta_root:

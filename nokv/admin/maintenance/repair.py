@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.core.state import ClusterState
-from nokv.admin.maintenance.facts import store_facts
+from nokv.admin.maintenance.facts import gather, store_facts
+from nokv.admin.maintenance.health import RECOVER_REGIONS, judge
 from nokv.admin.maintenance.liveness import (
     POLL_S,
     publish_departure,
@@ -40,6 +41,8 @@ __all__ = ["Goal", "Progress", "assess", "check_repair", "default_replicas", "re
 
 RENEW_S = 10.0
 """A command repeats its request this often, well before the coordinator forgets it."""
+IDLE_S = 60.0
+"""If the coordinator begins no step for this long, the stores are asked whether the regions have a majority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +79,7 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
         if has_enough_voters and region.peer_on(leaving) is None and not region.former_voters:
             continue
         if not _has_majority(region, state, candidates):
-            progress.obstacles[region.region_id] = PreconditionFailed(
-                f"region {region.region_id} has no leader, so its replicas cannot be changed",
-                hint="start a majority of its stores. If that is impossible: nokv region recover --help",
-            )
+            progress.obstacles[region.region_id] = _no_majority(region.region_id)
             continue
         try:
             used_bytes, _ = route.size
@@ -129,6 +129,13 @@ def _has_majority(region: Region, state: ClusterState, candidates: dict[int, Can
 
     return region.has_majority(
         {one.store_id for one in region.peers if candidates[one.store_id].live and not is_lost(one)}
+    )
+
+
+def _no_majority(region_id: int) -> PreconditionFailed:
+    return PreconditionFailed(
+        f"region {region_id} has no leader, so its replicas cannot be changed",
+        hint="start a majority of its stores. If that is impossible: nokv region recover --help",
     )
 
 
@@ -187,6 +194,7 @@ class _Repair:
         self._request = RepairRequest(goal.replicas, goal.successor)
         self._sent: tuple[int, RepairRequest] | None = None  # the last request, with the era of the lease at the time
         self._renew_at = 0.0
+        self._idle_since = admin.now_s()
         self._pending: set[int] = set()
         self._repaired: list[int] = []
         self._readable: set[int] = set()  # the regions from which a read has succeeded
@@ -228,8 +236,24 @@ class _Repair:
             listed.operation for listed in state.status.operations if listed.operation.region_id in self._pending
         ]
         if under_way:
+            self._idle_since = self._admin.now_s()
             raise NotYet(f"region {under_way[0].region_id}: {under_way[0].reason}")
+        if self._admin.now_s() - self._idle_since >= IDLE_S:
+            self._idle_since = self._admin.now_s()
+            await self._check_any_majority(state, progress.possible)
         raise NotYet(f"region {min(self._pending)} waits for its next step")
+
+    async def _check_any_majority(self, state: ClusterState, routes: list[Route]) -> None:
+        """Raise PreconditionFailed if the status finds that all these regions need a recovery.
+
+        `assess` counts the stores that send heartbeats. Such a store may still lack the replica, as it does after a
+        recovery that was interrupted.
+        """
+        health = judge(await gather(self._admin.using(coordinators=[state.holder]), probe=True))
+        waiting = {route.region.region_id for route in routes}
+        without_majority = {region["id"] for region in health["regions"] if not region["majority"]}
+        if waiting <= without_majority and any(hint.words == RECOVER_REGIONS.words for hint in health["next"]):
+            raise _no_majority(min(waiting))
 
     async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
         """Send the request, unless this lease holder has got the same one recently."""
@@ -259,6 +283,7 @@ class _Repair:
         self._pending = pending
         for region in (route.region for route in state.routes if route.region.region_id in finished):
             self._repaired.append(region.region_id)
+            self._idle_since = self._admin.now_s()
             stores = ", ".join(map(str, sorted(region.voter_stores())))
             self._admin.say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
         self._admin.show("copying", len(self._repaired), len(self._repaired) + len(pending), "regions")

@@ -12,7 +12,7 @@ import pytest
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
 from nokv.admin.core.system import connect_admin
-from nokv.errors import DeadlineExceeded, UsageError
+from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.local import changes
 from nokv.local.changes import SiteChange, SiteGoal, change_site
 from nokv.local.cluster import Machine
@@ -29,13 +29,17 @@ class Cluster:
         self.directory = directory
         self.roots = {number: f"10.0.0.{number}:2380" for number in (1, 2, 3)}
         self.stores = {number: f"10.0.0.{number}:20160" for number in (1, 2, 3)}
+        self.liveness: dict[int, str] = {}
         self.said: list[str] = []
         machines = [Machine(f"10.0.0.{number}") for number in (1, 2, 3)]
         write_site(directory, edit_site(load_site(directory), print, machines), print)
 
     async def state(self) -> ClusterState:
         status = CoordinatorStatusResponse(meta_roots=[{"node_id": n, "address": at} for n, at in self.roots.items()])
-        stores = {n: StoreView(store=Store(store_id=n, address=at), liveness="up") for n, at in self.stores.items()}
+        stores = {
+            number: StoreView(store=Store(store_id=number, address=address), liveness=self.liveness.get(number, "up"))
+            for number, address in self.stores.items()
+        }
         return ClusterState("10.0.0.1:2379", status, stores, [])
 
     async def change_member(self, _admin: Admin, _roots: list[str], action: str, number: int, address: str) -> None:
@@ -81,6 +85,18 @@ def test_a_successor_that_has_joined_is_replaced_only_by_its_own_name(cluster: C
     with pytest.raises(UsageError, match="has replaced") as refusal:
         cluster.change("10.0.0.5", "10.0.0.3")
     assert "nokv cluster replace SITE 10.0.0.4 --with 10.0.0.5" in refusal.value.hint
+
+
+@pytest.mark.parametrize("liveness", ["offline", "tombstone"])
+def test_a_successor_whose_store_was_taken_out_is_not_waited_for(cluster: Cluster, liveness: str) -> None:
+    cluster.change("10.0.0.4", "10.0.0.3")
+    cluster.stores[4], cluster.liveness[4] = "10.0.0.4:20160", liveness
+    with pytest.raises(PreconditionFailed, match="for good") as refusal:
+        cluster.change("10.0.0.4", "10.0.0.3")
+    assert refusal.value.hint == "nokv cluster replace SITE 10.0.0.4 --with NEW_HOST"
+    planned = cluster.change("10.0.0.5", "10.0.0.4", dry_run=True)
+    assert planned.machines == ["10.0.0.1", "10.0.0.2", "10.0.0.5"]
+    assert "retire store 3; its directory can never join again" in planned.plan
 
 
 def test_machines_that_are_added_at_once_get_folders_of_their_own(cluster: Cluster) -> None:

@@ -1,15 +1,22 @@
 """The stores that `nokv store replace` and `nokv region replicate` choose for each region."""
 
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
+from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
-from nokv.admin.maintenance.repair import Goal, assess, default_replicas
+from nokv.admin.maintenance.facts import Facts, StoreFacts
+from nokv.admin.maintenance.repair import IDLE_S, Goal, assess, default_replicas, repair
 from nokv.cluster.coordinator.disks import Disk
 from nokv.cluster.coordinator.placement import Candidate, needed_move
 from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.view import Route
+from nokv.errors import DeadlineExceeded, PreconditionFailed
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
-from nokv.rpc.region import Region
+from nokv.rpc.region import EPOCH_JUMP, Region, RegionEpoch
+from tests.support.admin import FakeAdminClock
 from tests.unit.cluster.coordinator.test_replicas import region_of
 
 MB = 1_000_000
@@ -44,6 +51,26 @@ def test_a_running_store_with_a_new_disk_gives_a_region_no_majority():
         {},
         "region 1 has no leader, so its replicas cannot be changed",
     )
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_a_repair_does_not_wait_for_a_region_whose_recovery_was_interrupted(monkeypatch, is_adopted):
+    before = Region(1, peers=region_of("1 2 3").peers)
+    recovered = replace(before, peers=before.peers[:1], epoch=RegionEpoch(EPOCH_JUMP, EPOCH_JUMP))
+    state = ClusterState("c:1", CoordinatorStatusResponse(), {}, [Route(recovered, None, (), (SIZE, 1))])
+    for number in (1, 4, 5):
+        store = {"store_id": number, "address": f"host-{number}:1"}
+        state.stores[number] = StoreView(store=store, liveness="up", last_heartbeat_ms=1)
+    stores = {1: StoreFacts(1, regions={1: recovered if is_adopted else before})}
+    facts = Facts(0, stores=stores, regions=[recovered])
+    monkeypatch.setattr(Admin, "state", AsyncMock(return_value=state))
+    monkeypatch.setattr("nokv.admin.maintenance.repair.gather", AsyncMock(return_value=facts))
+    admin = Admin(Mock(coordinator=Mock(return_value=AsyncMock())), FakeAdminClock(), wait_s=2 * IDLE_S)
+
+    # A store that has adopted the region may still elect itself, so the repair keeps waiting for that one.
+    with pytest.raises(DeadlineExceeded if is_adopted else PreconditionFailed):
+        admin.run(repair, Goal(replicas=3))
+    assert (admin.now_s() >= admin.wait_s) == is_adopted
 
 
 def stores_after(region, candidates, request):
