@@ -8,7 +8,7 @@ import { problems, stores } from "./overview.js";
 import { drawWires, migration, planes } from "./planes.js";
 import { drawMap, regionPanel } from "./regions.js";
 import { connect, isStale, state, togglePause, useToken } from "./state.js";
-import { step, timeline } from "./timeline.js";
+import { showNewest, step, timeline } from "./timeline.js";
 
 const LEADING_STORES_MAX = 3; // more of them are only counted under the health
 const VERDICTS = { well: "Healthy", weak: "Degraded", down: "Disrupted", unreachable: "No process answers" };
@@ -23,6 +23,7 @@ const KEYS = {
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const theme = () => localStorage.getItem("theme") ?? (prefersDark.matches ? "dark" : "light");
 let scheduled = false;
+let wasPaused = false;
 
 function redraw() {
   // A hidden tab draws nothing, but its title still shows the health.
@@ -41,6 +42,8 @@ function draw() {
     drawWires(shown.picture);
     drawMap(shown.regions);
   }
+  if (wasPaused && !state.paused) showNewest();
+  wasPaused = Boolean(state.paused);
 }
 
 function header(picture, mode) {

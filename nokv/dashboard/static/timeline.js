@@ -44,6 +44,11 @@ function showFrom(all, index) {
   document.getElementById("events").scrollTop = 0;
 }
 
+/** Returns to the newest events. The browser would otherwise keep the older ones in view while new ones arrive. */
+export function showNewest() {
+  if (document.getElementById("events")) showFrom([], 0);
+}
+
 /** Goes to the next older event (1), or the next newer one (-1). */
 export async function step(direction) {
   const all = filtered((state.paused ?? state.live).events);

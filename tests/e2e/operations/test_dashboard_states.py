@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv.dashboard.events import Event
 from nokv.dashboard.tokens import Token
 from nokv.pb import admin_pb2
 from nokv.rpc.roles import Role
@@ -135,6 +136,21 @@ def test_a_page_keeps_its_timeline_when_the_dashboard_restarts(page: Page) -> No
         expect(page.get_by_role("button", name="store-2 does not answer")).to_have_count(0)
         page.get_by_role("button", name="store-3 does not answer").click()
         expect(page.locator("[data-name=store-3]")).to_contain_text("no answer for")
+
+
+def test_going_live_returns_to_the_newest_events(page: Page) -> None:
+    facts = healthy(1)
+    with serving(facts) as server:
+        for number in range(50):
+            server.model.note(Event("truth", f"event {number}"), time_ms=number)
+        page.goto(f"{server.url}/#token={SECRET}")
+        page.get_by_role("button", name="Pause").click()
+        expect(page.locator("#link")).to_have_text("paused")
+        page.get_by_text("event 0", exact=True).scroll_into_view_if_needed()
+        expect(page.get_by_text("event 49")).not_to_be_in_viewport()
+        page.get_by_role("button", name="Go live").click()
+        lose(facts, 2)
+        expect(page.locator("#events").get_by_text("store-2 does not answer")).to_be_in_viewport()
 
 
 @pytest.mark.parametrize("width", [900, 1280, 1440])
