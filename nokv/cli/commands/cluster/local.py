@@ -186,7 +186,7 @@ def up(
     If other users cannot read the --seed, the cluster gets certificates that only you can read, and refuses them too.
 
     An existing cluster keeps the options that are left out. A larger --stores or --coordinators adds processes, and
-    other new values restart the processes that they concern, or are refused.
+    a smaller --coordinators removes some. Other new values restart the processes that they concern, or are refused.
     """
     sigterm_is_interrupt()
     dashboard = dashboard or drills
