@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 
 from nokv.api.ranges import contains, first_overlap, merged, widened
 from nokv.api.types import Range
-from nokv.errors import Conflict, UsageError
+from nokv.errors import AmbiguousTimestamp, Conflict, UsageError
 
 __all__ = ["HOLD_S_MAX", "QUICK_S", "Losses", "check_attempts"]
 
@@ -41,6 +41,8 @@ WARN_S = 20.0
 """A call that has been losing for this long logs a warning."""
 GIVE_UP_LOSSES, GIVE_UP_S = 10, 60.0
 """A call gives up when it has lost this often, and for this long."""
+REFUSED_S, REFUSED_S_MAX = 0.1, 1.0
+"""The first and the longest pause while a region keeps refusing new snapshots, which it may do for a few seconds."""
 SHOWN_KEY_BYTES = 64
 
 OwnWrite = tuple[object, bytes, bytes | None]
@@ -81,12 +83,20 @@ class Losses:
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
         self._lapses = 0
         self._own_losses = 0  # the attempts whose function has written a key that it has read, through another handle
+        self._refusals = 0  # the latest attempts in a row whose snapshot a region has refused
         self._has_warned = False
 
     @property
     def hold_s(self) -> float:
         """The time for which the next attempt may hold other writers up."""
         return min(HOLD_S + 2 * self._longest_s, HOLD_S_MAX)
+
+    @property
+    def refused_s(self) -> float:
+        """The time to wait for a region that refuses snapshots. Neither priority nor a quick attempt would help."""
+        if self._refusals < 2:
+            return 0.0
+        return min(REFUSED_S * 2.0 ** min(self._refusals - 2, 10), REFUSED_S_MAX)
 
     def check_own_writes(
         self, reads: list[Range], writes: Sequence[OwnWrite], handle: object, user_key: Callable[[bytes], bytes]
@@ -115,6 +125,7 @@ class Losses:
         self._lapses += self.wants_priority and attempt_s > self.hold_s
         self._longest_s = max(self._longest_s, attempt_s)
         self._wasted_s += attempt_s
+        self._refusals = self._refusals + 1 if isinstance(error, AmbiguousTimestamp) else 0
         if self._is_hopeless(age_s):
             error.args = (f"{error}; run gave up, having {self._summary(error, age_s)}", *error.args[1:])
             _replace_hint(error, self._hint())

@@ -150,6 +150,8 @@ class Attempts:
     def _pause(self, error: Conflict) -> None:
         """Wait for priority, or in the queue of the key that was in conflict, or else back off."""
         losses = self._note_loss(error)
+        if losses.refused_s:
+            time.sleep(losses.refused_s)
         if losses.wants_priority:
             self._wait(self._take_priority(losses))
         elif not self._turn.wait(self._lost_on()):
@@ -157,6 +159,8 @@ class Attempts:
 
     async def _pause_async(self, error: Conflict) -> None:
         losses = self._note_loss(error)
+        if losses.refused_s:
+            await asyncio.sleep(losses.refused_s)
         if losses.wants_priority:
             await self._take_priority(losses)
         elif not await self._turn.wait_async(self._lost_on()):

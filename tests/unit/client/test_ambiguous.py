@@ -1,5 +1,7 @@
 """A method that takes its own timestamp takes another one if a region refuses the first as ambiguous."""
 
+import asyncio
+
 import pytest
 
 from nokv.errors import AmbiguousTimestamp, Conflict
@@ -61,3 +63,25 @@ def test_on_a_cluster():
     sim = ClusterSim(1)
     with sim.founded():
         sim.finish("reads", reads(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())), 30)
+
+
+async def run_beside_refusals(db):
+    """Refuse every snapshot for as long as a leader may take to hand its region over."""
+    await db.put(b"job:1", b"work")
+    clock, read = asyncio.get_running_loop().time, db.backend.sender.read
+    until_s = clock() + 3
+
+    async def refusing(*args, read_ts, **options):
+        if read_ts and clock() < until_s:
+            raise AmbiguousTimestamp("the region was written without a coordinator")
+        return await read(*args, read_ts=read_ts, **options)
+
+    db.backend.sender.read = refusing
+    assert await db.run(lambda txn: txn.count(prefix=b"job:"), attempts_max=10) == 1
+    assert clock() >= until_s
+
+
+def test_ten_attempts_outlast_the_refusals_of_a_leader_that_is_cut_off():
+    sim = ClusterSim(1)
+    with sim.founded():
+        sim.finish("run", run_beside_refusals(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())), 30)
