@@ -220,6 +220,21 @@ NO_PROCEDURES = (
     "nokv/dashboard/",
     "nokv/local/host.py",
     "nokv/local/promote/demo.py",
+    "nokv/local/promote/host.py",
+)
+# The simulator runs these procedures, which need processes and folders.
+ON_A_MACHINE = frozenset(
+    {f"nokv/local/{name}.py" for name in ("changes", "recovery", "restart", "restore")}
+    | {f"nokv/local/promote/{name}.py" for name in ("destination", "goal", "pins", "run", "source", "verify")}
+)
+REAL_PORTS = frozenset(
+    {"nokv.admin.core.system", "nokv.local.host", "nokv.local.processes", "nokv.local.promote.host"}
+    | {"shutil", "socket", "subprocess"}
+)
+OWN_MACHINE = re.compile(
+    r"^(OsFiles|Supervisor|open|open_directory|nokv\.connect|LocalCluster\.(create|describe_new|load|prepare_directory))$"
+    r"|\b(cluster|folder|running)\.(exclusive|kill|launching|locked|reload|save|start|stop|wait_ready)(_all)?$"
+    r"|^os\.path\.l?exists$|\.(glob|mkdir|unlink)$"
 )
 OWN_TIME = re.compile(r"\bsleep$|\bclock\.|\bdatetime\.now$|^(time\.)?(time|monotonic|perf_counter)(_ns)?$")
 
@@ -446,13 +461,20 @@ def test_procedures_have_no_sleep_clock_thread_or_connection_of_their_own() -> N
     """Otherwise the simulator could not run them. A file has procedures if one of its coroutines takes an `Admin`."""
     takes_admin = re.compile(r"async def \w+\([^)]*\badmin: Admin\b|self\._?admin\b")
     paths = [path.relative_to(ROOT).as_posix() for path in _sources() if takes_admin.search(path.read_text())]
-    procedures = {path for path in paths if not path.startswith(NO_PROCEDURES)}
-    assert {"nokv/admin/maintenance/move.py", "nokv/local/changes.py", "nokv/local/promote/run.py"} <= procedures
+    procedures = {path for path in paths if not path.startswith(NO_PROCEDURES)} | ON_A_MACHINE
+    assert "nokv/admin/maintenance/move.py" in procedures
 
     forbidden = {"asyncio", "concurrent", "grpc", "threading"}
     wrong = [str(one) for one in _imports() if one.path in procedures and one.module.split(".")[0] in forbidden]
     for path in sorted(procedures):
         wrong += [f"{path}:{call.lineno}: calls {name}" for name, call in _calls(path) if OWN_TIME.search(name)]
+    _report(wrong)
+
+
+def test_procedures_reach_processes_and_folders_only_through_ports() -> None:
+    wrong = [str(one) for one in _imports() if one.path in ON_A_MACHINE and one.module in REAL_PORTS]
+    for path in sorted(ON_A_MACHINE):
+        wrong += [f"{path}:{call.lineno}: calls {name}" for name, call in _calls(path) if OWN_MACHINE.search(name)]
     _report(wrong)
 
 

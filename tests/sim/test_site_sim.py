@@ -6,13 +6,30 @@ import pytest
 
 from tests.sim.seeds import first_found, run_seed
 from tests.sim.site.mutants import SITE_MUTANTS
-from tests.sim.site.story import EPISODES
+from tests.sim.site.steps import Interrupt
+from tests.sim.site.story import EPISODES, SiteSim
 
-FOUND_AS = {
-    "retired_before_the_copy": "is said to have left",
-    "healthy_with_one_meta_root": "does not survive the loss",
-    "own_copy_overlooked": "the hints do not lead to healthy",
+FOUND = {
+    "retired_before_the_copy": ("replace", "is said to have left"),
+    "healthy_with_one_meta_root": ("lose_most", "does not survive the loss"),
+    "own_copy_overlooked": ("lose_most", "the hints do not lead to healthy"),
+    "source_retired_before_the_copy": ("restore", "is stopped for good, and still votes"),
+    "finished_once_verified": ("restore", "does not finish it"),
 }
+"""For each planted bug, the episode that finds it and the violation."""
+PROCEDURES = {
+    "add": {"write site"},
+    "replace": {"write site", "ChangeMember", "RequestRepair", "PublishRootEvent"},
+    "remove": {"write site", "ChangeMember", "RequestRepair", "PublishRootEvent"},
+    "move": {"AddPeer", "SwapVoters"},
+    "expand": {"AddPeer", "SwapVoters"},
+    "lose_most": {"stop", "replan", "RecoverRegions", "start"},
+    "upgrade": {"stop", "start"},
+    "promote": {"write MODE.json", "describe", "start store", "SwapVoters", "stop store"},
+    "promote_here": {"write MODE.json", "describe", "start meta-root", "SwapVoters", "TransferLeader"},
+    "restore": {"restore", "describe", "start store", "SwapVoters", "stop store"},
+}
+"""The episode of each procedure, and changes without which its seed would leave out a part of that."""
 
 
 def check(seed: int, *, twice: bool = False) -> None:
@@ -25,7 +42,34 @@ def test_a_recovery_gives_the_same_trace_twice() -> None:
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("seed", range(3 * len(EPISODES)))
+def test_a_promotion_gives_the_same_trace_twice() -> None:
+    check(EPISODES.index("promote"), twice=True)
+
+
+@pytest.mark.parametrize(
+    ("episode", "is_kill"),
+    [
+        # A restore has the steps of a promotion, and a cancellation differs from a kill only in the clean-up.
+        pytest.param(episode, is_kill, marks=pytest.mark.long(ci=is_kill and episode != "restore"))
+        for episode in PROCEDURES
+        for is_kill in (True, False)
+    ],
+)
+def test_a_procedure_is_interrupted_after_each_change_and_repeated(episode: str, is_kill: bool) -> None:
+    """Each interrupt gets a new site. One between two changes would leave the same state as one after the first."""
+    seed = EPISODES.index(episode)
+    whole = SiteSim(seed, Interrupt())
+    whole.run()
+    assert PROCEDURES[episode] <= set(whole.steps)
+    for at in range(1, len(whole.steps) + 1):
+        sim = SiteSim(seed, Interrupt(at, is_kill))
+        sim.run()
+        assert sim.steps[:at] == whole.steps[:at]
+        assert sim.counts["killed" if is_kill else "cancelled"] == 1
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("seed", range(2 * len(EPISODES)))
 def test_seeds(seed: int) -> None:
     check(seed)
 
@@ -38,6 +82,6 @@ def test_a_store_with_a_new_disk_does_not_hide_a_lost_majority() -> None:
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
-    episode = EPISODES.index("replace" if mutant == "retired_before_the_copy" else "lose_most")
-    found = first_found("site", mutant, range(episode, 1_000, len(EPISODES)))
-    assert FOUND_AS[mutant] in found.violation, found
+    episode, violation = FOUND[mutant]
+    found = first_found("site", mutant, range(EPISODES.index(episode), 1_000, len(EPISODES)))
+    assert violation in found.violation, found

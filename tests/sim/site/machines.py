@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import nokv
+from nokv.admin.core.admin import Admin
 from nokv.cluster.coordinator.follower import CatchUp
 from nokv.cluster.coordinator.server import CoordinatorConfig
 from nokv.cluster.metaroot.server import RootConfig, ServerPorts
 from nokv.cluster.raftstore.node import StoreConfig
 from nokv.engine.db import DB
-from nokv.errors import Unavailable
+from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local.plan import REPLICAS
 from nokv.local.ports import RootPlace
 from nokv.local.site import STORE_PORT, Node, Site
@@ -31,6 +32,7 @@ from tests.sim.cluster.node import StoreProcess
 from tests.sim.control.checker import Checker
 from tests.sim.control.host import Life
 from tests.sim.control.node import CoordinatorProcess, Process, RootProcess, abandon
+from tests.sim.site.steps import CURRENT, changing, step
 
 if TYPE_CHECKING:
     from tests.sim.site.story import SiteSim
@@ -90,7 +92,7 @@ class Server:
 
 
 class SimMachine:
-    """One machine with its folder. It is the port `MachineFolder`, and calls `on_step` for each use of that."""
+    """One machine with its folder. It is the port `MachineFolder`."""
 
     def __init__(self, sim: SiteSim, node: Node) -> None:
         self.number = number = node.machine.number
@@ -98,7 +100,6 @@ class SimMachine:
         self.directory = Path(f"node-{number}")
         self.is_on = False
         self.has_left = False
-        self.on_step: Callable[[], None] = lambda: None
         self._sim = sim
         self._has_root = False
         self._site_roots: dict[int, str] = {}
@@ -107,6 +108,7 @@ class SimMachine:
         self._known_coordinators: list[str] = []
         self._cluster_id = ""
         self._open_db: DB | None = None
+        self._lock_holder: Life | None = None
 
         def common(role: str) -> tuple[Any, ...]:
             return f"{role}-{number}", number, sim.loop, sim.rpc, sim._clock(), sim._rng()
@@ -149,10 +151,13 @@ class SimMachine:
 
     def boot(self) -> None:
         """Plan the servers, and start those that do not run, as `nokv cluster up` does."""
+        self.power_on()
+        for server in self.servers():
+            self.spawn(server)
+
+    def power_on(self) -> None:
         self.is_on = True
         self._plan()
-        for server in self.servers():
-            self._start(server)
 
     def power_off(self) -> None:
         self.is_on = False
@@ -201,12 +206,12 @@ class SimMachine:
                 process.kill()
         for server in self.servers():
             if server.is_wanted:
-                self._start(server)
+                self.spawn(server)
 
     def _plan(self) -> None:
         self._has_root = self.number in self._site_roots or self.root.files.exists("root")
 
-    def _start(self, server: Server) -> None:
+    def spawn(self, server: Server) -> None:
         server.is_wanted = True
         if server.is_running:
             return
@@ -237,8 +242,8 @@ class SimMachine:
     async def start(self, names: Iterable[str]) -> None:
         servers = self._named(names)
         for server in servers:
-            self._start(server)
-        self.on_step()
+            self.spawn(server)
+        step("start")
         deadline = self._sim.loop.time() + START_S
         await asyncio.sleep(LOOK_S)
         while late := [server.name for server in servers if server.address not in self._sim.rpc.servers]:
@@ -250,8 +255,31 @@ class SimMachine:
         for server in self._named(names):
             server.is_wanted = False
             server.process.kill()
-            self.on_step()
+            step("stop")
             await asyncio.sleep(LOOK_S)
+
+    is_whole_cluster = False
+
+    def check_may_restart(self) -> None:
+        pass
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        if self._lock_holder is not None and self._lock_holder.alive:
+            raise PreconditionFailed(f"another command is changing {self.directory}")
+        self._lock_holder = life = CURRENT.get().life
+        try:
+            yield
+        finally:
+            if self._lock_holder is life:
+                self._lock_holder = None
+
+    async def restart(self, admin: Admin, name: str) -> None:
+        (server,) = self._named([name])
+        with changing("stop"):
+            server.is_wanted = False
+            server.process.kill()
+        await self.start([name])
 
     def meta_roots(self) -> dict[int, str]:
         return self._known_roots
@@ -260,7 +288,7 @@ class SimMachine:
         return RootPlace(self.number, self.root.config.address, "root")
 
     async def replan(self) -> None:
-        self.on_step()
+        step("replan")
         await asyncio.sleep(LOOK_S)
         self._plan()
 
@@ -284,22 +312,21 @@ class SimSite:
     def __init__(self, site: Site, on_write: Callable[[], None]) -> None:
         self._site = site
         self._on_write = on_write
-        self._holder: asyncio.Task[Any] | None = None
-        self.killed: list[asyncio.Task[Any]] = []
-        """The commands that were killed, and so have lost the lock."""
+        self._holder: Life | None = None
 
     def load(self) -> Site:
         return self._site
 
     def write(self, site: Site) -> None:
-        self._site = site
-        self._on_write()
+        with changing("write site"):
+            self._site = site
+            self._on_write()
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        while self._holder is not None and self._holder not in self.killed:
+        while self._holder is not None and self._holder.alive:
             await asyncio.sleep(LOOK_S)
-        self._holder = asyncio.current_task()
+        self._holder = CURRENT.get().life
         try:
             yield
         finally:

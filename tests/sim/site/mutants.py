@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from nokv.admin.maintenance import health
@@ -9,6 +10,7 @@ from nokv.admin.maintenance.recovery import Recovery
 from nokv.cluster.metaroot import recovery
 from nokv.cluster.metaroot.events import RootLeft
 from nokv.local import changes
+from nokv.local.promote import run
 from tests.sim.control.mutants import Patch
 
 __all__ = ["SITE_MUTANTS"]
@@ -42,6 +44,11 @@ def _directory_forgotten(_missing: Any) -> Any:
     return lambda _recovery, region: [(region.start_key, region.end_key)]
 
 
+def _finished_early(record: Any) -> Any:
+    """Record a promotion as finished before its source has left. Only an interrupt shows that."""
+    return lambda job, promotion: record(job, replace(promotion, finished=promotion.report is not None))
+
+
 SITE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "retired_before_the_copy": (
         (changes, "_empty_store", _switched_off_early),
@@ -51,5 +58,12 @@ SITE_MUTANTS: dict[str, tuple[Patch, ...]] = {
         (recovery, "_members", _lost_roots_removed),
         (health, "_judge_root_count", lambda _: lambda _facts: ()),
     ),
+    # The promotion copies nothing, and stops the directory's store without waiting until that is drained.
+    "source_retired_before_the_copy": (
+        (run.MigrationRun, "expand", lambda _: _returns),
+        (run, "repair", lambda _: _returns),
+        (run.MigrationRun, "_await_handover", lambda _: _returns),
+    ),
+    "finished_once_verified": ((run.MigrationRun, "_record", _finished_early),),
     "own_copy_overlooked": ((Recovery, "missing", _directory_forgotten),),
 }

@@ -1,8 +1,9 @@
 """Lets an operator run the real procedures on a site of three or four machines, beside a client that writes.
 
-A seed chooses an episode: a change of the machines, a move, two of these at once, an expansion, a rolling restart, a
-stopped server, or the loss of machines and a recovery. Each command is killed or cancelled at a drawn step, and perhaps
-repeated and interrupted again at a later one. Lost machines stay away, or return with old disks or new ones.
+A seed chooses an episode: a promotion, a restore, a change of the machines, a move, two of these at once, an expansion,
+a rolling restart, a stopped server, or the loss of machines and a recovery. Each command is killed or cancelled at a
+drawn step, and perhaps repeated and interrupted again at a later one. Lost machines stay away, or return with old disks
+or new ones.
 
 From the state that this reaches, the operator does only what `nokv status` and the errors suggest. The checks are:
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import random
 import zlib
 from collections import Counter
@@ -25,53 +27,79 @@ from dataclasses import replace
 from enum import IntEnum
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import gather
 from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.move import move_region
 from nokv.admin.maintenance.repair import Goal, repair
 from nokv.admin.maintenance.reports import Health
-from nokv.admin.maintenance.upgrade import prepare_restart
 from nokv.admin.promotion.expand import expand
+from nokv.admin.promotion.parts import PART_BYTES
 from nokv.admin.promotion.rollout import Target
 from nokv.api.hints import Hint
 from nokv.cluster.keyspace import KeyRange
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.advice import for_site
 from nokv.local.changes import SiteGoal, change_site
-from nokv.local.cluster import Machine
+from nokv.local.cluster import LocalCluster, Machine, Outside
+from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.ports import Destination, RestoreGoal
+from nokv.local.promote.run import MigrationRun, promote
+from nokv.local.promote.summary import Summary
 from nokv.local.recovery import MachineGoal, MachineRecovered, recover_machine
+from nokv.local.restart import rolling_restart
+from nokv.local.restore import restore_site
 from nokv.local.site import FORMAT, Site, edit_site
 from nokv.rpc.region import Region
 from nokv.testing.network import SimNetwork as RaftNetwork
 from tests.sim.cluster.clients import connect
+from tests.sim.cluster.node import StorePeers
 from tests.sim.cluster.operator import Operator
-from tests.sim.cluster.status import SimNetwork, sim_admin
+from tests.sim.cluster.status import sim_admin
 from tests.sim.cluster.world import JUDGE, OPERATOR, ClusterReport, ClusterSim
 from tests.sim.control.host import Life, VirtualLoop, discard, unwind
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
 from tests.sim.site.machines import SimMachine, SimSite
+from tests.sim.site.source import SimHost
+from tests.sim.site.steps import CURRENT, Interrupt, Steps
 from tests.sim.values import Violation
 
 __all__ = ["SiteSim"]
 
 Command = Callable[[Admin], Awaitable[object]]
 
-EPISODES = ("add", "replace", "remove", "move", "two", "stop", "lose_one", *["lose_most"] * 3, "expand", "upgrade")
+EPISODES = (
+    *("add", "replace", "remove", "move", "two", "stop", *["lose_most"] * 3, "lose_one", "expand", "upgrade"),
+    *("promote", "promote", "promote_here", "restore", "upgrade"),
+)
+WITHOUT_DATA = ("promote", "promote_here", "restore")
+"""These episodes begin with a site that has no region."""
 FIRST_KEYS = [b"%d-first" % digit for digit in range(10)]
 """These keys are written before any region is copied or split, so every replica has those of its range."""
 STEPS_MAX = 60
-"""A command is first interrupted at one of this many steps. A step is a call of a server or of a port."""
+CHANGES_MAX = 8
+"""A command is first interrupted at one of this many steps, or of this many changes."""
+PROMOTION_SCALE = 4
+"""A promotion has this many times as many steps, and the client writes this much more often beside it."""
+RESUMES_MAX = 4
+FIRST_VALUE_BYTES = 2_000
+SMALL_PART_BYTES = 8_000
+"""A promotion copies the first keys in several parts of this size."""
+NO_INTERRUPT = Interrupt()
 WAIT_S = 40.0
 PATIENCE_S = 1.5
 WRITE_PAUSE_S = 2.0
 HEALTHY_S = 240.0
 RUN_S = 1200.0
 SLOW_POLLS = {
+    "nokv.local.promote.run.POLL_S": 0.5,
+    "nokv.local.promote.run.RETRY_S": 0.5,
     "nokv.cluster.metaroot.membership.RETRY_S": 0.5,
     "nokv.cluster.coordinator.campaign.CHECK_NS": 500_000_000,
     "nokv.rpc.callers.PAUSE_S_MIN": 0.2,
@@ -97,29 +125,17 @@ class _Option(NamedTuple):
     run: Callable[[], Awaitable[object]]
 
 
-class _Steps(SimNetwork):
-    """The network of one command. It calls `interrupt` at the command's step number `at`."""
-
-    def __init__(self, sim: SiteSim, life: Life, at: int, interrupt: Callable[[], None]) -> None:
-        super().__init__(sim, life)
-        self._left = at
-        self._interrupt = interrupt
-
-    def step(self) -> None:
-        self._left -= 1
-        if self._left == 0:
-            self._interrupt()
-
-    def _endpoint(self, address: str, make_stub: Any, timeout_s: float) -> Any:
-        self.step()
-        return super()._endpoint(address, make_stub, timeout_s)
-
-
 class SiteSim(ClusterSim):
-    """One schedule. `run()` returns a report, or raises Violation."""
+    """One schedule. `run()` returns a report, or raises Violation.
 
-    def __init__(self, seed: int) -> None:
+    With `only`, the episode's command is interrupted in just that way, and is then repeated. Nothing runs beside it.
+    """
+
+    def __init__(self, seed: int, only: Interrupt | None = None) -> None:
         self.seed = seed
+        self.only = only
+        self.steps: list[str] = []
+        """The steps that the episode's command has taken until `only` interrupted it."""
         self.random = draw = random.Random(seed)
         self.loop = VirtualLoop()
         self.links = Links(self.loop, random.Random(seed + 1))
@@ -133,12 +149,14 @@ class SiteSim(ClusterSim):
         self.borders = draw.sample([b"3-", b"6-"], draw.choice((0, 1, 1)))
 
         size = 4 if self.episode in ("remove", "move", "two") or draw.random() < 0.3 else 3
+        size = 3 if self.episode == "promote_here" else size
         self._hosts = (f"host-{number}" for number in count(1))
         site = edit_site(Site(FORMAT, []), print, [self._new_machine() for _ in range(size)])
         self.site = SimSite(site, self._site_written)
         self.machines = {node.machine.number: SimMachine(self, node) for node in site.nodes}
         self.coordinators = [machine.coordinator for machine in self.machines.values()]
         self.cluster_id = ""
+        self.source: SimHost | None = None
 
         self.operator_life = Life(self.loop, "operator", OPERATOR)
         self.judge = Life(self.loop, "judge", JUDGE)
@@ -156,10 +174,13 @@ class SiteSim(ClusterSim):
         self.counts: Counter[str] = Counter()
         self.history: list[str] = []
         self._tried: Counter[str] = Counter()
+        self._kills: dict[Life, tuple[Callable[[], None], SimMachine | None]] = {}
+        """For each running command, the function that kills it and the machine on which it runs."""
 
     @property
     def stores(self) -> list[Any]:
-        return [machine.store for machine in self.machines.values()]
+        stores = [machine.store for machine in self.machines.values()]
+        return stores if self.source is None or self.source.store in stores else [*stores, self.source.store]
 
     @property
     def coordinator_addresses(self) -> list[str]:
@@ -179,8 +200,12 @@ class SiteSim(ClusterSim):
         with self.loop.running(), watched_log(self.loop.problems), ExitStack() as patches:
             for name, value in SLOW_POLLS.items():
                 patches.enter_context(patch(name, value))
+            # A store makes a new connection, outside its ports, when it is asked whether it reaches another one.
+            peers = partial(StorePeers, self.rpc, self.judge)
+            patches.enter_context(patch("nokv.cluster.raftstore.service.admin.PeerStores", peers))
             try:
-                self._found()
+                if self.episode not in WITHOUT_DATA:
+                    self._found()
                 self._supervise()
                 task = self.judge.spawn(self._story())
                 if not self.until(RUN_S, task.done):
@@ -194,6 +219,8 @@ class SiteSim(ClusterSim):
                     discard(life)
                 for machine in self.machines.values():
                     machine.end()
+                if self.source is not None:
+                    self.source.store.end()
                 gc.enable()
         trace = zlib.crc32(repr((self.loop.events, self.loop.now_ns, sorted(self.counts.items()))).encode())
         writes = len(self.acknowledged) + len(FIRST_KEYS)
@@ -221,19 +248,29 @@ class SiteSim(ClusterSim):
         """Start the site, and give it regions with three replicas."""
         for machine in self.machines.values():
             machine.copy_folder(self.site.load(), "")
+            machine.power_on()
+        if self.episode == "promote_here":
+            return
+        for machine in self.machines.values():
             machine.boot()
-        await self._client().put_many(dict.fromkeys(FIRST_KEYS, b"paid"), timeout_s=WAIT_S)
+        if self.episode not in WITHOUT_DATA:
+            await self._client().put_many(dict.fromkeys(FIRST_KEYS, b"paid"), timeout_s=WAIT_S)
         admin = sim_admin(self, self.judge, wait_s=WAIT_S)
-        self.cluster_id = (await admin.state()).status.cluster_id
-        if self.episode == "expand":
+
+        def is_founded(state: ClusterState) -> bool:
+            return bool(state.status.cluster_id) and sum(one.liveness == "up" for one in state.stores.values()) >= 3
+
+        state = await admin.observe(partial(admin.until, admin.state), is_founded, wait_s=WAIT_S)
+        self.cluster_id = state.status.cluster_id
+        if self.episode in ("expand", *WITHOUT_DATA):
             return
         for key in self.borders:
             await self._patiently(key, partial(self.operator.split, key=key))
-        for region in self._regions():
+        for region in self.regions():
             stores = self.random.sample(sorted(self.machines), 3)
             await admin.until(partial(_moving(region.region_id, stores), admin), retry=NoKVError)
 
-    def _regions(self) -> list[Region]:
+    def regions(self) -> list[Region]:
         return sorted((peer.region for _, peer in self.operator.leaders()), key=lambda region: region.start_key)
 
     # -- the client ---------------------------------------------------------------------------------------------------
@@ -248,7 +285,7 @@ class SiteSim(ClusterSim):
                 await db.put(key, b"paid", timeout_s=WRITE_PAUSE_S)
                 if not _within(self.given_up, [key]):
                     self.acknowledged.add(key)
-            await asyncio.sleep(WRITE_PAUSE_S)
+            await asyncio.sleep(WRITE_PAUSE_S / (PROMOTION_SCALE if self.episode in WITHOUT_DATA else 1))
 
     async def _check_survival(self) -> None:
         """Switch any one machine off. The others must still take a write, and have all keys."""
@@ -271,33 +308,40 @@ class SiteSim(ClusterSim):
             raise Violation(f"acknowledged writes are lost: {sorted(missing)}")
 
     # -- commands -----------------------------------------------------------------------------------------------------
-    async def _command(self, name: str, command: Command, *, at: int = 0, on: SimMachine | None = None) -> object:
+    async def _command(
+        self, name: str, command: Command, *, interrupt: Interrupt = NO_INTERRUPT, on: SimMachine | None = None
+    ) -> object:
         """Run a command in a process of its own. Return its report or its error, or None if it was interrupted."""
         life = Life(self.loop, name, OPERATOR)
         self.lives.append(life)
-        is_killed = self.random.random() < 0.6
         ended = asyncio.Event()
 
-        def interrupt() -> None:
-            self.note("killed" if is_killed else "cancelled", f"{name} at step {at}")
-            if is_killed:
-                life.kill()
-                self.site.killed.append(task)
-                self.judge.call_soon(ended.set)
+        def kill() -> None:
+            life.kill()
+            self.rpc.dead(life)
+            self.judge.call_soon(ended.set)
+
+        def on_interrupt(step: str) -> None:
+            self.note("killed" if interrupt.is_kill else "cancelled", f"{name} at step {interrupt.at}, {step}")
+            if interrupt.is_kill:
+                kill()
             else:
                 task.cancel()
 
-        network = _Steps(self, life, at, interrupt)
-        admin = replace(sim_admin(self, life, wait_s=WAIT_S, say=partial(self.note, "said")), network=network)
+        steps = Steps(self, life, interrupt, on_interrupt)
+        life.context.run(CURRENT.set, steps)
+        if interrupt is self.only:
+            self.steps = steps.taken
+        admin = replace(sim_admin(self, life, wait_s=WAIT_S, say=partial(self.note, "said")), network=steps)
         if on is not None:
-            on.on_step = network.step
             admin = admin.using(coordinators=on.coordinators())
         self.note("command", name)
         task = life.spawn(_awaited(command, admin))
         task.add_done_callback(lambda _: ended.set())
+        self._kills[life] = kill, on
         await ended.wait()
+        del self._kills[life]
         if on is not None:
-            on.on_step = lambda: None
             on.command_was_killed()
         if not life.alive or task.cancelled():
             return None
@@ -305,13 +349,46 @@ class SiteSim(ClusterSim):
             self.note("refused", f"{name}: {error} ({error.hint})")
             return error
         self.note("finished", name)
+        life.kill()
         return task.result() or True
 
-    async def _carelessly(self, name: str, command: Command, on: SimMachine | None = None) -> None:
+    async def _carelessly(self, name: str, command: Command, on: SimMachine | None = None, *, scale: int = 1) -> None:
         """Interrupt a command at ever later steps, until it ends or the operator stops repeating it."""
-        at = self.random.randrange(1, STEPS_MAX)
-        while await self._command(name, command, at=at, on=on) is None and self.random.random() < 0.7:
-            at += self.random.randrange(1, 2 * at + 1)
+        if self.only is not None:
+            if await self._command(name, command, interrupt=self.only, on=on) is None:
+                await self._resume(name, command, on)
+            return
+        draw = self.random
+        counts_reads = draw.random() < 0.4
+        at = draw.randint(1, scale * (STEPS_MAX if counts_reads else CHANGES_MAX))
+        while True:
+            interrupt = Interrupt(at, draw.random() < 0.6, counts_reads)
+            if await self._command(name, command, interrupt=interrupt, on=on) is not None or draw.random() > 0.7:
+                return
+            at = draw.randint(1, 3 * at)
+
+    async def _resume(self, name: str, command: Command, on: SimMachine | None = None) -> None:
+        """Repeat a command until it succeeds. After an error, follow the hints of the status for a while."""
+        for _ in range(RESUMES_MAX):
+            if not isinstance(error := await self._command(name, command, on=on), NoKVError):
+                return
+            await self._follow_hints(rounds=4)
+        raise Violation(f"repeating `{name}` does not finish it: {error}")
+
+    def _kill_commands(self, on: SimMachine | None) -> None:
+        for kill, machine in self._kills.values():
+            if machine is on:
+                kill()
+
+    async def _beside(self, work: Awaitable[None], *others: Callable[[], Awaitable[None]]) -> None:
+        """Run `work`, and perhaps one of the `others`, which begins a little later."""
+
+        async def later(other: Callable[[], Awaitable[None]]) -> None:
+            await asyncio.sleep(self.random.uniform(0.0, self.random.choice((0.1, 2.5, 2.5, 8.0))))
+            await other()
+
+        is_alone = self.only is not None or self.random.random() < 0.15
+        await asyncio.gather(work, *([] if is_alone else [later(self.random.choice(others))]))
 
     def _new_machine(self) -> Machine:
         return Machine(next(self._hosts))
@@ -330,7 +407,7 @@ class SiteSim(ClusterSim):
 
     def _switch_off(self, machine: SimMachine) -> None:
         """Do what a command allows once the machine has left. No replica may depend on it any more."""
-        if regions := [region for region in self._regions() if machine.number in region.voter_stores()]:
+        if regions := [region for region in self.regions() if machine.number in region.voter_stores()]:
             raise Violation(f"{machine.host} is said to have left, and still votes in {regions[0]}")
         machine.has_left = True
         machine.power_off()
@@ -397,7 +474,7 @@ class SiteSim(ClusterSim):
         await self._carelessly(f"remove {goal.removed}", self._change(goal))
 
     async def _move(self) -> None:
-        region_id = self.random.choice([region.region_id for region in self._regions()] or [1])
+        region_id = self.random.choice([region.region_id for region in self.regions()] or [1])
         stores = self.random.sample(range(1, 5), 3)
         await self._carelessly(f"move {region_id} {stores}", _moving(region_id, stores))
 
@@ -408,17 +485,71 @@ class SiteSim(ClusterSim):
         await self._carelessly("expand", lambda admin: expand(admin, seed.address, 1, targets, command="expand"))
 
     async def _upgrade(self) -> None:
-        """Restart the servers of one machine, each after `nokv upgrade prepare`."""
-        machine = self.random.choice(self._running())
+        """Restart the servers of one machine. Meanwhile another command may run, or a machine may be lost."""
 
-        async def restart(admin: Admin) -> None:
-            for server in machine.servers():
-                if server.is_running:
-                    await prepare_restart(admin, server.name)
-                    await machine.stop([server.name])
-                await machine.start([server.name])
+        async def upgrade() -> None:
+            machine = self.random.choice(self._running())
+            await self._carelessly(f"upgrade {machine.host}", partial(rolling_restart, processes=machine), machine)
 
-        await self._carelessly(f"upgrade {machine.host}", restart, machine)
+        await self._beside(upgrade(), upgrade, self._add, self._lose_one)
+
+    async def _promote(self) -> None:
+        """Move a directory into the site."""
+        destination = Destination(coordinators=self.coordinator_addresses)
+        leave = self.only is not None or self.random.random() < 0.7
+        await self._promote_to(MigrationGoal(destination=destination, leave=leave))
+
+    async def _promote_here(self) -> None:
+        """Let a directory grow into a new cluster. That has one coordinator, and the hints start the other two."""
+        await self._promote_to(MigrationGoal(automatic_placement=True, moves_leader=True))
+
+    async def _promote_to(self, goal: MigrationGoal) -> None:
+        host = self._new_source(is_in_site=goal.destination is None)
+        host.fill(Path("store"))
+        part_bytes = self.random.choice((PART_BYTES, SMALL_PART_BYTES))
+
+        async def run(admin: Admin) -> object:
+            job = MigrationRun(host, Path("store"), Path("store.cluster"), self._summary(), goal, wait_s=WAIT_S)
+            job.part_bytes = part_bytes
+            return await promote(admin, job)
+
+        await self._bring_in(host, "promote", run)
+
+    async def _restore(self) -> None:
+        host = self._new_source(is_in_site=False)
+        folder = LocalCluster(Path("source"), [])
+        folder.outside, folder.machine = Outside(self.coordinator_addresses), Machine("source")
+
+        async def run(admin: Admin) -> object:
+            return await restore_site(admin, host, folder, RestoreGoal("backups"), self._summary(), "restore")
+
+        await self._bring_in(host, "restore", run)
+
+    def _new_source(self, *, is_in_site: bool) -> SimHost:
+        entries = {key: self.random.randbytes(FIRST_VALUE_BYTES) for key in FIRST_KEYS}
+        self.source = SimHost(self, entries, is_in_site=is_in_site)
+        return self.source
+
+    def _summary(self) -> Summary:
+        return Summary("promote", partial(self.note, "said"), brief=True, monotonic=self.loop.time)
+
+    async def _bring_in(self, host: SimHost, name: str, command: Command) -> None:
+        """Run a command that promotes a directory, beside a mishap. Its errors say that it must be repeated."""
+        carelessly = partial(self._carelessly, name, command, scale=PROMOTION_SCALE)
+
+        async def crash() -> None:
+            for server in self.random.sample(host.servers(), min(len(host.servers()), 1)):
+                self.note("crashed", server.name)
+                server.process.kill()
+
+        async def lose_power() -> None:
+            self.note("no_power")
+            self._kill_commands(None)
+            host.lose_power()
+
+        in_a_site = () if self.episode == "promote_here" else (self._add, self._lose_one, self._lose_one)
+        await self._beside(carelessly(), carelessly, crash, lose_power, *in_a_site)
+        await self._resume(name, command)
 
     async def _two(self) -> None:
         episodes = self.random.choices([self._add, self._replace, self._remove, self._move], k=2)
@@ -431,6 +562,7 @@ class SiteSim(ClusterSim):
     async def _lose_one(self) -> None:
         machine = self.random.choice(self._running())
         self.note("lost", machine.host)
+        self._kill_commands(machine)
         machine.power_off()
         await asyncio.sleep(self.random.uniform(0.0, 4.0))
         self._meet_fate(machine, self.random.choice(("gone", "new_disk", "old_disk")))
@@ -441,7 +573,7 @@ class SiteSim(ClusterSim):
         victims = draw.sample(self._running(), draw.choice((2, len(self.machines) - 1)))
         fates = {machine.number: draw.choice(("gone", "new_disk", "old_disk")) for machine in victims}
         left = self.machines.keys() - fates.keys()
-        regions = self._regions()
+        regions = self.regions()
         self._without_majority = [(one.start_key, one.end_key) for one in regions if not one.has_majority(left)]
         disks = left | {number for number, fate in fates.items() if fate == "old_disk"}
         self.doomed = {key for one in regions for key in FIRST_KEYS if one.contains(key) and not disks & one.stores()}
@@ -475,11 +607,16 @@ class SiteSim(ClusterSim):
             return judge(await gather(sim_admin(self, self.judge), probe=True))
         return None
 
-    async def _follow_hints(self) -> None:
-        """Do what the status suggests until it is healthy. Problems that have only just appeared are waited out."""
+    async def _follow_hints(self, rounds: float = math.inf) -> None:
+        """Do what the status suggests until it is healthy, or has been read `rounds` times.
+
+        Problems that have only just appeared are waited out.
+        """
         deadline = self.loop.time() + HEALTHY_S
         before: list[Hint] = []
         while (health := await self._status()) is None or not health["healthy"]:
+            if (rounds := rounds - 1) < 0:
+                return
             problems = ["nothing answers"] if health is None else health["problems"]
             hints = [] if health is None else for_site(health["next"], health["meta_roots"], health["stores"])
             self.note("status", problems)
