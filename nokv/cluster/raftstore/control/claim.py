@@ -111,9 +111,13 @@ class StoreIdClaim:
             self.removed = self._removed(known)
             if record.lost:
                 self.removed += self._superseded(known)
-            if verdict is StartVerdict.FORGOT or not storage.meta.all_regions():
-                lost = self._forgotten([region for region in known if region.peer_on(storage.store_id) is not None])
-                storage.gaps.forget()
+        is_empty = not storage.meta.all_regions()
+        # A new directory is allowed while no coordinator answers. If the meta-root is then rebuilt from the stores, it
+        # knows of no earlier start either, and only the regions show that this store has had replicas.
+        is_unused = is_empty and not self.identity.incarnation and len(self._replicas.router) == 0
+        if is_unused or (not self.allowed and (verdict is StartVerdict.FORGOT or is_empty)):
+            lost = self._forgotten([region for region in known if region.peer_on(storage.store_id) is not None])
+            storage.gaps.forget()
 
         # 4. Take the next incarnation.
         await self._take_incarnation(record, lost)
