@@ -80,6 +80,11 @@ def test_a_store_with_a_new_disk_does_not_hide_a_lost_majority() -> None:
 
 
 @pytest.mark.long(ci=True)
+def test_a_store_whose_new_disk_is_older_than_the_rebuilt_meta_root_knows_its_loss() -> None:
+    check(23)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

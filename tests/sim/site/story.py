@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import math
 import random
 import zlib
@@ -200,6 +201,8 @@ class SiteSim(ClusterSim):
         with self.loop.running(), watched_log(self.loop.problems), ExitStack() as patches:
             for name, value in SLOW_POLLS.items():
                 patches.enter_context(patch(name, value))
+            (stores_log := logging.getLogger("nokv.raftstore")).addFilter(self._is_unexpected)
+            patches.callback(stores_log.removeFilter, self._is_unexpected)
             # A store makes a new connection, outside its ports, when it is asked whether it reaches another one.
             peers = partial(StorePeers, self.rpc, self.judge)
             patches.enter_context(patch("nokv.cluster.raftstore.service.admin.PeerStores", peers))
@@ -225,6 +228,10 @@ class SiteSim(ClusterSim):
         trace = zlib.crc32(repr((self.loop.events, self.loop.now_ns, sorted(self.counts.items()))).encode())
         writes = len(self.acknowledged) + len(FIRST_KEYS)
         return ClusterReport(self.seed, trace, self.loop.events, dict(self.counts), writes, 0, {}, 0, 0)
+
+    def _is_unexpected(self, record: logging.LogRecord) -> bool:
+        """Return False for the error with which a store rightly reports a log that was lost with its disk."""
+        return not (self.counts["new_disk"] and "its log ends before what it had acknowledged" in record.getMessage())
 
     def _supervise(self) -> None:
         for machine in self.machines.values():
