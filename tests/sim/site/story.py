@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 import logging
 import math
 import random
@@ -57,13 +58,14 @@ from nokv.local.restart import rolling_restart
 from nokv.local.restore import restore_site
 from nokv.local.site import FORMAT, Site, edit_site
 from nokv.rpc.region import Region
+from nokv.testing.files import CrashPoint
 from nokv.testing.network import SimNetwork as RaftNetwork
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StorePeers
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.status import sim_admin
 from tests.sim.cluster.world import JUDGE, OPERATOR, ClusterReport, ClusterSim
-from tests.sim.control.host import Life, VirtualLoop, discard, unwind
+from tests.sim.control.host import WAY_OUT_MAX, Life, VirtualLoop, discard, unwind
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
 from tests.sim.site.machines import SimMachine, SimSite
@@ -218,6 +220,7 @@ class SiteSim(ClusterSim):
                 raise Violation(f"{error}{self.picture()}") from error
             finally:
                 for life in self.lives:
+                    _crash_out(life)
                     unwind(life)
                     discard(life)
                 for machine in self.machines.values():
@@ -699,6 +702,17 @@ class SiteSim(ClusterSim):
         else:
             goal = SiteGoal(removed=host)
         return await self._change(goal)(admin)
+
+
+def _crash_out(life: Life) -> None:
+    """End the coroutines of a process with an error. Unlike closing them, that lets asynchronous generators await."""
+    for task in life.tasks:
+        coroutine = task.get_coro()
+        for _ in range(WAY_OUT_MAX):
+            if not inspect.iscoroutine(coroutine) or inspect.getcoroutinestate(coroutine) != inspect.CORO_SUSPENDED:
+                break
+            with suppress(CrashPoint, Exception):  # The clean-up may fail, because its peers are gone.
+                coroutine.throw(CrashPoint("the run has ended"))
 
 
 def _moving(region_id: int, stores: Iterable[int]) -> Command:
