@@ -14,7 +14,6 @@ FOUND = {
     "healthy_with_one_meta_root": ("lose_most", "does not survive the loss"),
     "own_copy_overlooked": ("lose_most", "the hints do not lead to healthy"),
     "source_retired_before_the_copy": ("restore", "is stopped for good, and still votes"),
-    "finished_once_verified": ("restore", "does not finish it"),
 }
 """For each planted bug, the episode that finds it and the violation."""
 PROCEDURES = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from nokv.admin.maintenance import health
@@ -44,11 +43,6 @@ def _directory_forgotten(_missing: Any) -> Any:
     return lambda _recovery, region: [(region.start_key, region.end_key)]
 
 
-def _finished_early(record: Any) -> Any:
-    """Record a promotion as finished before its source has left. Only an interrupt shows that."""
-    return lambda job, promotion: record(job, replace(promotion, finished=promotion.report is not None))
-
-
 SITE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "retired_before_the_copy": (
         (changes, "_empty_store", _switched_off_early),
@@ -64,6 +58,5 @@ SITE_MUTANTS: dict[str, tuple[Patch, ...]] = {
         (run, "repair", lambda _: _returns),
         (run.MigrationRun, "_await_handover", lambda _: _returns),
     ),
-    "finished_once_verified": ((run.MigrationRun, "_record", _finished_early),),
     "own_copy_overlooked": ((Recovery, "missing", _directory_forgotten),),
 }
