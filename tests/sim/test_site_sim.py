@@ -45,6 +45,7 @@ def test_a_promotion_gives_the_same_trace_twice() -> None:
     check(EPISODES.index("promote"), twice=True)
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("episode", "is_kill"),
     [
