@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import count
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
@@ -346,6 +347,10 @@ class Backend(ABC):
         """Return the claim by which the call of `run` with this scope gets priority."""
         raise NotSupported(f"transactions have no priority on {self.mode}")
 
+    def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
+        """Return True if a commit of these writes gets the whole timeout again after this many conflicts."""
+        return False
+
     def regions_of(self, keys: Iterable[bytes]) -> int:
         """Return the number of regions that these keys are known to be in."""
         return 1
@@ -368,10 +373,12 @@ class Backend(ABC):
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
         clock = self.deadlines.now
         sorting_from_s = clock()
+        timeout_s = deadline - sorting_from_s
         writes = sorted(dict(pairs).items())
         deadline += clock() - sorting_from_s  # The timeout is for the servers, and this time grows with the pairs.
 
-        async def attempt() -> None:
+        backoff = None
+        for attempt in count(1):
             began_s = clock()
             hold = await self.begin(deadline)
             expiries = {}
@@ -379,9 +386,14 @@ class Backend(ABC):
                 # This estimate of the cluster's time errs late, so that no value expires early.
                 now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
                 expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
-            await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
-
-        await self.deadlines.repeat(attempt, Conflict, deadline)
+            try:
+                await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
+                return
+            except Conflict as error:
+                if self.renews_timeout(writes, conflicts=attempt):
+                    deadline = clock() + timeout_s
+                backoff = backoff or self.deadlines.backoff()
+                await self.deadlines.pause(backoff, deadline, error)
 
     async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask the servers to compact [low, high)."""

@@ -35,6 +35,7 @@ from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import FOR_LONG, Oracle
 from nokv.client.txn.reads import Reader, Tail, scan_flags
+from nokv.client.txn.waves import waves_of
 from nokv.cluster.keyspace import (
     PLAIN,
     PLAIN_NAME,
@@ -68,6 +69,8 @@ TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
 LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
+RENEWALS_MAX = 2
+"""A commit with several waves gets the whole timeout again after each of its first conflicts, up to this many."""
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
 PLAIN_PAIRS_MAX = 250_000
@@ -272,6 +275,10 @@ class ClusterBackend(Backend):
         from nokv.client.txn.claims import ClusterClaim
 
         return ClusterClaim(self.sender, self.oracle, self.finishing, scope)
+
+    def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
+        """Each wave has the whole timeout, so the first deadline may have passed long before the conflict."""
+        return conflicts <= RENEWALS_MAX and len(waves_of(writes)) > 1
 
     def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
         if self._new_committer is None:

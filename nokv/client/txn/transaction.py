@@ -48,7 +48,6 @@ from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, selected
-from nokv.client.txn.waves import WAVE_KEYS_MAX
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
@@ -542,7 +541,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
 
-        restarts = 0
+        conflicts = restarts = 0
         while True:
             try:
                 if commit.writes or commit.cleared:
@@ -551,6 +550,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             except Conflict as error:
                 # If the key in conflict was not read, the program would have made the same writes later.
                 is_waiting = isinstance(error.__cause__, Claimed)
+                conflicts += 1
                 restarts += not is_waiting
                 may_be_outdated = (
                     reads is None
@@ -561,8 +561,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
                     raise
-                if len(commit.writes) > WAVE_KEYS_MAX and not is_waiting and restarts <= RESTARTS_MAX:
-                    deadline = self._deadline()  # Its waves have each had the whole timeout.
+                if backend.renews_timeout(commit.writes, conflicts):
+                    deadline = self._deadline()
                 backoff = backoff or backend.deadlines.backoff()
                 await backend.deadlines.pause(backoff, deadline, error)
             commit = await self._begun_now(commit, deadline)

@@ -6,7 +6,7 @@ import pytest
 
 from nokv.client.routing.attempt import Again
 from nokv.cluster.mvcc.requests import StepKind
-from nokv.errors import Conflict, DeadlineExceeded, Unavailable, UsageError
+from nokv.errors import Claimed, Conflict, DeadlineExceeded, Unavailable, UsageError
 from tests.sim.cluster.stage import A, Tap, Z, play
 from tests.support.knobs import knobs
 
@@ -47,6 +47,41 @@ async def a_wave_that_does_not_advance_ends_the_commit(stage):
         assert asyncio.get_running_loop().time() - began_s < 2.5
         await db.backend.finishing.wait()
     assert rolled_back == set(KEYS[:30]) and not stage.locks()
+
+
+async def a_commit_that_has_outlasted_its_timeout_begins_again_after_a_conflict(stage):
+    db = await stage.client()
+    tap, claims_left = Tap(db), 0
+
+    async def claim_the_last_key(steps, send):
+        nonlocal claims_left
+        for step in steps:
+            if step.kind is StepKind.PREWRITE:
+                await asyncio.sleep(0.3)
+                if KEYS[-1] in step.keys and claims_left:
+                    claims_left -= 1
+                    raise Again(Claimed("a call of run has priority over the key"))
+        return await send()
+
+    async def put_many(pairs):
+        await db.put_many(pairs, timeout_s=2)
+
+    async def commit(pairs):
+        async with db.transaction(timeout_s=2) as txn:
+            txn.put_many(pairs)
+
+    tap.intercept = claim_the_last_key
+    with knobs(SMALL_WAVES):
+        for write in (put_many, commit):
+            value, claims_left = write.__name__.encode(), 1
+            await write(dict.fromkeys(KEYS, value))
+            await stage.cleaned_up(db)
+
+            claims_left = 99  # It does not begin again forever.
+            with pytest.raises(DeadlineExceeded, match="priority"):
+                await write(dict.fromkeys(KEYS, b"late"))
+            await stage.cleaned_up(db)
+            assert await db.get_many(KEYS) == [value] * len(KEYS)
 
 
 async def scans_are_checked_together(stage):
@@ -105,6 +140,7 @@ async def an_iterator_asks_for_expiry_times_only_if_it_may_need_them(stage):
     [
         too_large_is_refused_before_any_lock,
         a_wave_that_does_not_advance_ends_the_commit,
+        a_commit_that_has_outlasted_its_timeout_begins_again_after_a_conflict,
         scans_are_checked_together,
         an_iterator_asks_for_expiry_times_only_if_it_may_need_them,
     ],
