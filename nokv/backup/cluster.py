@@ -83,7 +83,8 @@ class ClusterReader:
             raise
         self.families = directory_ids(self.catalog.ids)
         self.name = name_of_cluster(store.client)
-        self.founded_ms = founded_ms(store.client.cluster.value) if self.regions else 0
+        backend = store.client.backend
+        self.founded_ms = founded_ms(backend.cluster.value) if isinstance(backend, ClusterBackend) else 0
         recoveries = max(
             (min(one.epoch.version, one.epoch.conf_version) // EPOCH_JUMP for one in self.regions), default=0
         )
