@@ -1,5 +1,8 @@
+from typing import final
+
 LEVELS: int
 
+@final
 class KeySet:
     def __len__(self) -> int: ...
     @property
