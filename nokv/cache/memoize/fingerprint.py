@@ -501,7 +501,16 @@ class Fingerprint:
         labels = [self._watched(function, name) for name in ("__name__", "__doc__", "__annotations__")]
         if not self._watched(function, "", lambda owner, _: bool(_given_attributes(owner))):
             return repr(labels)
-        return repr(labels) + self._members(function, _given_attributes(function), _ANY_USE)
+        attributes = _given_attributes(function)
+        if codes := _library_wrappers(function, self._package):
+            # A library's decorator adds its tools, which are no data, and its statistics, which its code names.
+            attributes = {
+                name: item
+                for name, item in attributes.items()
+                if not any(name in code.co_names for code in codes)
+                and ((type(item) is FunctionType and self._is_own(item)) or self._as_data(item) is not None)
+            }
+        return repr(labels) + self._members(function, attributes, _ANY_USE)
 
     def _callable_object(self, function: Any, with_code: bool, ignored: Collection[object]) -> str:
         """Do the work of `function` for a class, or for an object with `__call__`."""
@@ -610,6 +619,17 @@ def _given_attributes(function: object) -> dict[str, Any]:
     """Return the attributes that the program has set on a function or a partial."""
     attributes = vars(function).copy()
     return {name: item for name, item in attributes.items() if not name.startswith("__") and name != "cache_clear"}
+
+
+def _library_wrappers(function: Any, package: str) -> list[CodeType]:
+    """Return the code of each wrapper that another library's decorator has put around a function."""
+    codes = []
+    while type(function) is FunctionType and (wrapped := vars(function).get("__wrapped__")) is not None:
+        module = function.__globals__.get("__name__")
+        if is_library(module, package) and package_of(module) != "nokv":
+            codes.append(function.__code__)
+        function = wrapped
+    return codes
 
 
 def _is_named_by(value: object, name: str) -> bool:

@@ -316,6 +316,29 @@ def test_what_can_be_read_from_a_function_counts_if_it_is_an_argument_or_passed_
     assert cache.stats()["hits"] == 2
 
 
+@pytest.mark.parametrize("decorator", ["retry", "singledispatch", "passed_through_retry"])
+def test_what_the_decorator_of_a_library_puts_on_a_function_does_not_prevent_hits(cache, decorator):
+    retry = pytest.importorskip("tenacity").retry
+
+    def passed_through_retry(function):
+        inner = retry(function)
+        return functools.wraps(inner)(lambda number: inner(number))
+
+    decorators = {"retry": retry, "singledispatch": functools.singledispatch}
+    fetch = decorators.get(decorator, passed_through_retry)(lambda number: number)
+    given = cache.memoize()(lambda function: function(2) * getattr(function, "rates")[0])  # noqa: B009
+    captured = cache.memoize()(lambda: sum(map(fetch, getattr(fetch, "rates"))) * 2)  # noqa: B009
+    for rate in (1, 5, 1):
+        fetch.rates = [rate]
+        assert given(fetch) == captured() == 2 * rate
+    assert cache.stats()["hits"] == 2
+
+    convert = cache.memoize()(lambda function: function.convert(2))
+    for function, expected in ((lambda number: -number, -2), (lambda number: 3 * number, 6)):
+        fetch.convert = function
+        assert convert(fetch) == expected
+
+
 def test_an_attribute_that_a_function_gets_later_counts(cache):
     function = labelled("__doc__", None)
     read = cache.memoize()(lambda: getattr(function, "rate", 0))
