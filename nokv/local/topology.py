@@ -133,7 +133,8 @@ def load_topology(path: str) -> Topology:
         topology = msgspec.convert(document, Topology)
     except json.JSONDecodeError as error:
         hint = _json_hint(text, error.pos)
-        raise UsageError(f"{path}:{error.lineno}: {error.msg} at column {error.colno}", hint=hint) from None
+        problem = error.msg.removesuffix(" at")
+        raise UsageError(f"{path}:{error.lineno}: {problem} at column {error.colno}", hint=hint) from None
     except RecursionError:
         raise UsageError(f"{path}: too many brackets") from None
     except msgspec.ValidationError as error:

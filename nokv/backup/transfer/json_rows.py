@@ -314,7 +314,7 @@ def _json_by_row(
         hint = ""
         if not has_rows:  # Before the first row, the line may be a title, or the format another one.
             hint = skip_hint(lines[line - lines_before :], line, text) or json_hint(text)
-        broken = BadRow(f"{error.msg} at column {error.colno}", hint)
+        broken = BadRow(f"{error.msg.removesuffix(' at')} at column {error.colno}", hint)
         raise located_error(name, line, "jsonl", broken) from None
     except UsageError:
         raise

@@ -245,3 +245,12 @@ def test_a_key_column_matches_in_another_case_unless_that_is_ambiguous():
     assert first("ID,id\n7,8\n", "id")[0] == b"8"
     with pytest.raises(nokv.UsageError, match="no column 'Id'"):
         first("ID,id\n7,8\n", "Id")
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [('{"key": "a', "Unterminated string starting at column 9"), ('{"key": "\t"}', "character at column 10")],
+)
+def test_an_error_in_a_string_of_json_lines_names_its_column_once(line, problem):
+    with pytest.raises(nokv.UsageError, match=problem):
+        list(read_rows(io.StringIO(line), "jsonl", "f"))
