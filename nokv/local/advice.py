@@ -30,6 +30,13 @@ RECOVER_MACHINE = Hint(
     note="on a machine that is left",
     loses_data=True,
 )
+FIND_MACHINES = Hint(
+    "cluster recover --db FOLDER",
+    needs=Needs.NOTHING,
+    condition=health.FIND_STORES.condition,
+    note=RECOVER_MACHINE.note,
+    loses_data=True,
+)
 RECREATE_ON_MACHINE = Hint(
     "cluster recover --db FOLDER --recreate-empty",
     needs=Needs.NOTHING,
@@ -57,7 +64,7 @@ _IN_A_SITE = {
         "cluster add SITE --host HOST", needs=Needs.NOTHING, note="for a machine whose meta-root is missing"
     ),
     health.FIRST_STORE.words: START_MACHINE,
-    health.FIND_STORES.words: RECOVER_MACHINE,
+    health.FIND_STORES.words: FIND_MACHINES,
     health.RECOVER_ROOT.words: RECOVER_MACHINE,
     health.REBUILD_ROOT.words: RECOVER_MACHINE,
     health.RECOVER_REGIONS.words: RECOVER_MACHINE,

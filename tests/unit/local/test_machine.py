@@ -174,6 +174,7 @@ def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: p
     monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "replace", "add", "recover"]
+    assert commands[-1].condition == FIND_STORES.condition  # A new site knows no store either, and has lost nothing.
 
 
 def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
