@@ -23,10 +23,10 @@ from nokv.local.promote.summary import Summary
 if TYPE_CHECKING:
     from nokv.local.reports import RunReport
 
-__all__ = ["restore_site", "restored_directory"]
+__all__ = ["fetch_backup", "move_into_site"]
 
 
-def restored_directory(folder: LocalCluster, goal: RestoreGoal) -> Path:
+def _restored_directory(folder: LocalCluster, goal: RestoreGoal) -> Path:
     """Return the directory for the backup. Raises UsageError unless `folder` is the folder `source` of a site.
 
     Other options get another directory, so that a repeated command never moves a backup that it did not ask for.
@@ -39,18 +39,22 @@ def restored_directory(folder: LocalCluster, goal: RestoreGoal) -> Path:
     return folder.directory / f"restored-{zlib.crc32(os.fsencode(repr([goal.repository, options]))):08x}"
 
 
-async def restore_site(
-    admin: Admin, host: Host, folder: LocalCluster, goal: RestoreGoal, summary: Summary, command: str
-) -> RunReport:
-    """Restore the backup into the running, empty cluster of `folder`. `command` is the line that repeats this."""
-    workdir = restored_directory(folder, goal)
+async def fetch_backup(admin: Admin, host: Host, folder: LocalCluster, goal: RestoreGoal) -> Path:
+    """Restore the backup into a directory in `folder`, and return that. The cluster must run and be empty."""
+    workdir = _restored_directory(folder, goal)
     if goal.backup is not None and goal.source:
         raise UsageError("--backup excludes --source")
     if not host.files.exists(f"{workdir}/CURRENT"):
         if (await admin.state()).routes:
             raise PreconditionFailed("the cluster already has data", hint="restore into a new site")
         host.restore_backup(admin, goal, workdir)
+    return workdir
 
+
+async def move_into_site(
+    admin: Admin, host: Host, folder: LocalCluster, workdir: Path, summary: Summary, command: str
+) -> RunReport:
+    """Move the restored directory into the cluster of `folder`. `command` is the line that repeats the restore."""
     destination = Destination(
         coordinators=folder.coordinator_addresses, tls_dir=folder.client_tls_dir, machine=folder.machine
     )

@@ -55,7 +55,7 @@ from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 from nokv.local.recovery import MachineGoal, MachineRecovered, recover_machine
 from nokv.local.restart import rolling_restart
-from nokv.local.restore import restore_site
+from nokv.local.restore import fetch_backup, move_into_site
 from nokv.local.site import FORMAT, Site, edit_site
 from nokv.rpc.region import Region
 from nokv.testing.files import CrashPoint
@@ -531,7 +531,8 @@ class SiteSim(ClusterSim):
         folder.outside, folder.machine = Outside(self.coordinator_addresses), Machine("source")
 
         async def run(admin: Admin) -> object:
-            return await restore_site(admin, host, folder, RestoreGoal("backups"), self._summary(), "restore")
+            workdir = await fetch_backup(admin, host, folder, RestoreGoal("backups"))
+            return await move_into_site(admin, host, folder, workdir, self._summary(), "restore")
 
         await self._bring_in(host, "restore", run)
 

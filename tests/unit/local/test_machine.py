@@ -11,10 +11,11 @@ import socket
 import subprocess
 from itertools import count, pairwise
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.conversion import convert_without
 from nokv.admin.maintenance.health import FIND_STORES, FIRST_STORE, IF_LOST, NEW_STORE, START_IT
 from nokv.api.hints import Hint
@@ -175,6 +176,16 @@ def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: p
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "replace", "add", "recover"]
     assert commands[-1].condition == FIND_STORES.condition  # A new site knows no store either, and has lost nothing.
+
+
+def test_a_restore_that_fails_before_the_move_has_no_summary(monkeypatch: pytest.MonkeyPatch) -> None:
+    ok(*INIT)
+    before = sorted(Path("site/source").iterdir())
+    monkeypatch.setattr(Admin, "state", AsyncMock(return_value=Mock(routes=[])))
+    result = call("cluster", "restore", "mistyped", "--db", "site/source")
+    assert result.returncode != 0 and "mistyped" in result.stderr
+    assert result.stdout == ""
+    assert sorted(Path("site/source").iterdir()) == before
 
 
 def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:

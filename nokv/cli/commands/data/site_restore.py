@@ -36,19 +36,22 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     from nokv.local.promote.host import LocalHost
     from nokv.local.promote.ports import RestoreGoal
     from nokv.local.promote.summary import Summary
-    from nokv.local.restore import restore_site, restored_directory
+    from nokv.local.restore import fetch_backup, move_into_site
 
     sigterm_is_interrupt()
     folder = LocalCluster.load(directory)
     goal = RestoreGoal(repository, key_file=key_file, **choice)
-    workdir = restored_directory(folder, goal)
     given = {"db": directory, **choice, "key-file": key_file}
     options = [f"--{name}={value}" for name, value in given.items() if value is not None]
     command = shlex.join(["nokv", "cluster", "restore", repository, *options])
+
+    # The summary is that of the move, so a backup that cannot be restored leaves none.
+    with ProgressLine() as line:
+        workdir = folder_admin(folder, say=line.say, show=line.update).run(fetch_backup, LocalHost(), folder, goal)
 
     line = ProgressLine()
     summary = Summary("nokv migrate run", line.say, line.update)
     with reporting(summary, Path(f"{workdir}.summary"), output), line:
         admin = folder_admin(folder, say=line.say, show=line.update)
-        admin.run(restore_site, LocalHost(), folder, goal, summary, command)
+        admin.run(move_into_site, LocalHost(), folder, workdir, summary, command)
     note(f"\nThis machine has left the cluster, which no longer needs {workdir} or {workdir}.cluster.")
