@@ -96,16 +96,19 @@ class LogFollower:
             return CatchUp.STALLED
         return CatchUp.CATCHING_UP if self.view.lag else CatchUp.CURRENT
 
-    async def is_ahead_of_log(self) -> bool:
-        """Return True if the view has stalled because the leader's log ends before it, as only a recovery can cause."""
+    async def has_seen_lost_events(self) -> bool:
+        """Return True if the view has stalled because the leader's log lacks its last record, as after a recovery."""
         if self.catch_up() is not CatchUp.STALLED:
             return False
-        seen = self.view.served.revision
+        seen = self.view.served
         try:
             state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=1.0)
+            if state.last.revision < seen.revision:
+                return True
+            records = await self._root.read(seen.revision, 1, timeout_s=1.0)
         except NoKVError:
-            return False  # The view has stalled because no leader answers.
-        return state.last.revision < seen
+            return False  # No leader answers, or the view is so old that the tail will replace it.
+        return any(record.token.revision == seen.revision and record.token != seen for record in records)
 
     async def ensure(
         self,

@@ -199,12 +199,12 @@ class CoordinatorServer:
             self.node.run_beside(partial(introduce_forever, self.node, ports.dial))
 
     async def _end_after_recovery(self) -> None:
-        """Ask for the end of this process once the log is shorter than its view.
+        """Ask for the end of this process once the log lacks events of its view.
 
         The lease and the allocators remember positions in the lost log too, and a new process forgets them all.
         """
         assert self.node is not None
-        while not await self.node.follower.is_ahead_of_log():
+        while not await self.node.follower.has_seen_lost_events():
             await asyncio.sleep(CHECK_LOG_S)
         message = "the meta-roots have been recovered, and this coordinator has seen events that are lost"
         self.refusal = MemberRefused(message, hint="start it again")

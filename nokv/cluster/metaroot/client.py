@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any
 
-from nokv.cluster.metaroot.events import RootEvent, RootPeer, RootRecord
+from nokv.cluster.metaroot.events import NO_TOKEN, RootEvent, RootPeer, RootRecord
 from nokv.cluster.metaroot.ports import Appended, TailUpdate
 from nokv.cluster.metaroot.state import RootState
 from nokv.cluster.metaroot.wire import (
@@ -203,16 +203,19 @@ class RootClient(RootCalls):
         Revisions never go back, even across reconnections. If a stream is silent for `silence_s` seconds, the client
         switches to another replica. It also does so after IDLE_UPDATES_MAX updates without an event, because a replica
         that is partly cut off may know a leader and still never learn of a commit.
+
+        A recovery forks the log. A new stream therefore begins with the last record that was yielded, and a replica
+        that has another record in its place is passed over.
         """
         revision = from_revision
+        yielded = NO_TOKEN  # the position at `revision`, once an update has brought it
         address = ""
         for attempt in itertools.count():
             # Open a stream at another replica than the last one, if there is another.
             others = [other for other in self._roots.addresses if other != address]
             address = self._rng.choice(others or self._roots.addresses)
-            call = self._roots.stub(address).Tail(
-                root_pb2.RootTailRequest(from_revision=revision, format=FORMAT_VERSION)
-            )
+            after = revision - 1 if yielded.revision > 1 else revision  # To start after 0 would ask for the state.
+            call = self._roots.stub(address).Tail(root_pb2.RootTailRequest(from_revision=after, format=FORMAT_VERSION))
             assembler = StateAssembler(settled=gc.freeze)
             idle = 0  # the number of consecutive updates without an event
             try:
@@ -226,11 +229,17 @@ class RootClient(RootCalls):
                     # An "advance" has the next records, or none if it is a heartbeat.
                     if message.outcome == "advance":
                         records = [record_from_pb(event) for event in message.events]
-                        records = [record for record in records if record.token.revision > revision]
+                        if records and records[0].token.revision == yielded.revision:
+                            if records.pop(0).token != yielded:
+                                break
+                            if not records:
+                                continue
                         if records:
-                            revision = records[-1].token.revision
+                            yielded = records[-1].token
+                            revision = yielded.revision
                         idle = 0 if records else idle + 1
-                        yield TailUpdate("advance", records, state=None, last=last)
+                        if last.revision >= revision:
+                            yield TailUpdate("advance", records, state=None, last=last)
                         continue
 
                     # A whole state arrives in chunks. It is dropped if this replica is behind an earlier one.
@@ -239,7 +248,8 @@ class RootClient(RootCalls):
                         continue
                     state = assembler.finish()
                     if state.last.revision >= revision:
-                        revision = state.last.revision
+                        yielded = state.last
+                        revision = yielded.revision
                         yield TailUpdate(message.outcome, records=[], state=state, last=last)
             except TimeoutError:
                 pass  # Try the next replica.

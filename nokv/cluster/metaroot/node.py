@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
-from nokv.cluster.metaroot.events import RootEvent
+from nokv.cluster.metaroot.events import RootEvent, RootRecord
 from nokv.cluster.metaroot.machine import REFUSALS, AppliedBatch, RootMachine
 from nokv.cluster.metaroot.ports import Appended, TailUpdate
 from nokv.cluster.metaroot.state import RootState
@@ -79,6 +79,7 @@ class RootNode(GroupCallbacks):
         self.group: RaftGroup | None = None
         self.appends = 0
         self.refusals = 0
+        self.discarded_logs = 0
         self._clock = clock
         self._request_id = request_base
         self._on_applied = on_applied
@@ -239,7 +240,10 @@ class RootNode(GroupCallbacks):
         machine = self.machine
         leaderless = 0  # the number of consecutive heartbeats without a leader
         bootstraps = revision == 0  # True until a new subscriber has got its first state
+        discarded_logs = self.discarded_logs
         while True:
+            if self.discarded_logs != discarded_logs:  # After a recovery, the new log does not continue the old one.
+                raise Unavailable(f"meta-root {self.node_id} has discarded its log")
             changed = self.changed
             if machine.last.revision > revision or bootstraps:
                 # A new subscriber gets the whole state, and so does one whose next record is no longer retained.
@@ -405,6 +409,9 @@ class LocalRoot:
             await self._leading(self._node.barrier, timeout_s, _LATE)
         state = self._node.machine.state
         return state.summary() if without_catalog else state.copy()
+
+    async def read(self, from_revision: int, limit: int, *, timeout_s: float | None = None) -> list[RootRecord]:
+        return self._node.machine.read(from_revision, limit)
 
     def tail(self, from_revision: int = 0) -> AsyncIterator[TailUpdate]:
         return self._node.follow(from_revision, heartbeat_s=self._heartbeat_s)

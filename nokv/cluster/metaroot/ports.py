@@ -78,6 +78,10 @@ class RootLog(Protocol):
         """Return the state. If `linearizable` is true, it includes everything acknowledged before the call."""
         ...
 
+    async def read(self, from_revision: int, limit: int, *, timeout_s: float | None = None) -> list[RootRecord]:
+        """Return up to `limit` records, starting at `from_revision`. Raises NotFound if that is no longer kept."""
+        ...
+
     def tail(self, from_revision: int = 0) -> AsyncIterator[TailUpdate]:
         """Yield the updates after `from_revision` forever. Revisions never go back."""
         ...

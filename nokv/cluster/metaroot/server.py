@@ -344,6 +344,7 @@ class RootServer:
         self._raftlog.remove(ROOT_GROUP_ID)  # This comes first, because a log is unreadable without its checkpoint.
         self._checkpoints.set_aside()
         self.node.machine.reset()
+        self.node.discarded_logs += 1
         self.node.membership = ConfState()
         self._newest = None
         self._voters_at_end = ()

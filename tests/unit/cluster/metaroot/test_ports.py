@@ -58,6 +58,7 @@ async def test_the_log_as_a_coordinator_sees_it(kind: str, tmp_path: Path) -> No
         state = await log.snapshot()
         assert state.region(1) == REGION
         assert (await log.snapshot(without_catalog=True)).last == state.last
+        assert await log.read(3, 1) == done.records
 
         view: RootState | None = None
         outcomes = []
