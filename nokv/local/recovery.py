@@ -68,6 +68,9 @@ async def recover_machine(
     The machine's servers run afterwards only if one of them ran before.
     """
     was_running = any(process.is_running for process in _servers(machine))
+    place = machine.meta_root_place()
+    if place is not None and not machine.role("meta-root") and machine.files.exists(place.workdir):
+        await machine.replan()  # An interrupted run has rebuilt the log, and has not yet described its server.
     try:
         await machine.start(_names(machine, "meta-root"))
         await machine.start(_names(machine, "coordinator"))

@@ -85,6 +85,16 @@ def test_a_store_whose_new_disk_is_older_than_the_rebuilt_meta_root_knows_its_lo
 
 
 @pytest.mark.long(ci=True)
+def test_a_recovery_continues_after_it_has_rebuilt_the_log_of_a_meta_root_that_the_machine_did_not_have() -> None:
+    check(799218932)
+
+
+@pytest.mark.long(ci=True)
+def test_a_coordinator_does_not_continue_the_lost_log_with_the_recovered_one() -> None:
+    check(799219087)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

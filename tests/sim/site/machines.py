@@ -192,8 +192,8 @@ class SimMachine:
     # -- the unit -----------------------------------------------------------------------------------------------------
     def supervise(self) -> None:
         node = self.coordinator.node
-        if self.coordinator.running and node is not None and node.follower.catch_up() is CatchUp.CURRENT:
-            truth = node.view.truth
+        is_current = self.coordinator.running and node is not None and node.follower.catch_up() is CatchUp.CURRENT
+        if is_current and (truth := node.view.truth).cluster_id:  # An empty log has no id, and teaches a folder nothing.
             self._cluster_id = truth.cluster_id
             self._known_roots = {number: root.address for number, root in truth.roots.items() if root.address}
             own = truth.stores.get(self.number)
