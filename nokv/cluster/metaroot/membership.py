@@ -542,6 +542,7 @@ class MemberNode:
         me = (0, "") if driver.may_have_original else (self._node.node_id, self._address)
         number = driver.incarnation
         incarnation = (driver.record.directory, number)
+        running: dict[int, list[str]] = {}  # the addresses at which each member that takes part has answered
 
         async def ask(client: RootClient, node_id: int, address: str) -> None:
             try:
@@ -556,10 +557,17 @@ class MemberNode:
                 if answer.node_id == node_id:
                     answers.setdefault(node_id, answer)
                     driver.answered(report_from_pb(answer), answer.directory, number)
+                    if answer.directory in answer.incarnations:
+                        running.setdefault(node_id, []).append(address)
 
         async with self._client(nodes) as client:
             asked = [ask(client, node_id, address) for node_id in nodes for address in self._node.addresses(node_id)]
             await asyncio.gather(*asked)
+
+        # A member that has moved may not have called yet. A copy of it learns from the status where it runs.
+        for node_id, addresses in running.items():
+            if self._node.met.get(node_id, self._node.address(node_id)) not in addresses:
+                self._node.met[node_id] = addresses[0]
         return [answers[node_id] for node_id in sorted(answers)]
 
     # -- leading ------------------------------------------------------------------------------------------------------

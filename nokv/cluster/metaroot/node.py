@@ -70,7 +70,7 @@ class RootNode(GroupCallbacks):
     ) -> None:
         self.node_id = node_id
         self.configured = dict(configured)
-        self.met: dict[int, str] = {}  # the addresses that other members have called from
+        self.met: dict[int, str] = {}  # the addresses that other members have called or answered from
         self.membership = ConfState()
         self.machine = machine
         self.changed = asyncio.Event()
@@ -119,7 +119,7 @@ class RootNode(GroupCallbacks):
         return next(iter(self.addresses(node_id)), "")
 
     def addresses(self, node_id: int) -> list[str]:
-        """Return all candidate addresses of a member: from the log, from the options, and from its own calls."""
+        """Return all candidate addresses of a member: from the log, from the options, and from meeting it."""
         known = self.machine.state.roots.get(node_id)
         candidates = [
             known.address if known is not None else "",
