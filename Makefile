@@ -1,4 +1,4 @@
-# `make demo` and `make test` need only Python >= 3.11 (with venv), a C compiler and make.
+# `make demo` and `make test` need only Python >= 3.14 (with venv), a C compiler and make.
 # Everything is installed into .venv. Stamp files there record the finished steps, so a second run skips them.
 
 SHELL := /bin/bash
@@ -19,8 +19,8 @@ TEST_JOBS ?= $(shell echo $$(( $(JOBS) < 6 ? $(JOBS) + 2 : 8 )))
 ARTIFACTS ?= artifacts
 
 # Use the first interpreter on PATH that is new enough. Pass PYTHON=... to choose another.
-PYTHON ?= $(shell for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
-  if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then \
+PYTHON ?= $(shell for p in python3 python3.15 python3.14; do \
+  if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1; then \
     command -v "$$p"; break; fi; done)
 
 EXT_SOURCES := $(wildcard nokv/_ext/*/*.pyx nokv/_ext/*/*.pxd nokv/_ext/*/*.h) setup.py
@@ -32,7 +32,7 @@ PLUGINS := xdist asyncio timeout hypothesispytest nokv.local.pytest_plugin tests
 PYTEST := -m pytest --disable-plugin-autoload $(PLUGINS:%=-p %) --costs
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-quick test-full test-long test-lowest build-asan test-asan demo docs lint format package wheel bench clean distclean
+.PHONY: help setup build test test-quick test-full test-long build-asan test-asan demo docs lint format package wheel bench clean distclean
 
 help:
 	@echo "make demo         fill a directory, promote it to a cluster, replicate it, inject a fault and check the data"
@@ -40,7 +40,6 @@ help:
 	@echo "make test-quick   run the unit tests that start no process"
 	@echo "make test-full    run all tests, with more repetitions of the randomized ones"
 	@echo "make test-long    run the long tests, and repeat the randomized ones for hours"
-	@echo "make test-lowest  test the commands and servers with the lowest declared versions of their dependencies"
 	@echo "make test-asan    test the extensions under ASan and UBSan"
 	@echo "make lint         run ruff, mypy --strict, pyright, stubtest and the import-layer test"
 	@echo "make docs         build the manual as a searchable site in build/docs/site, and fail on a broken link"
@@ -53,8 +52,8 @@ help:
 
 # -- the environment --------------------------------------------------------------------------------------------------
 $(VENV)/.created:
-	@test -n "$(PYTHON)" || { echo "no Python >= 3.11 with venv on PATH: install one (Debian: apt-get install" \
-	  "python3-venv python3-dev) or run make PYTHON=/path/to/python3" >&2; exit 2; }
+	@test -n "$(PYTHON)" || { echo "no Python >= 3.14 with venv on PATH: install one, or run" \
+	  "make PYTHON=/path/to/python3" >&2; exit 2; }
 	@command -v "$${CC:-cc}" >/dev/null 2>&1 || command -v gcc >/dev/null 2>&1 || { \
 	  echo "no C compiler on PATH: install one (Debian: apt-get install build-essential)" >&2; exit 2; }
 	"$(PYTHON)" -m venv $(VENV)
@@ -67,13 +66,15 @@ $(VENV)/.runtime: $(VENV)/.created requirements/build.txt requirements/runtime.t
 	$(PIP) install -r requirements/build.txt -r requirements/runtime.txt
 	touch $@
 
-# The peers are optional. If one has no wheel for this machine, the others are installed one by one.
+# The peers are optional. If one has no wheel for this machine, the others are installed one by one. plyvel has no wheel
+# for any supported Python, and compiles where LevelDB's headers are installed.
+PIP_PEERS := $(PIP) install --only-binary :all: --no-binary plyvel
 $(VENV)/.test: $(VENV)/.runtime requirements/test.txt requirements/peers.txt
 	$(PIP) install -r requirements/test.txt
-	@$(PIP) install --only-binary :all: -r requirements/peers.txt 2>/dev/null || \
+	@$(PIP_PEERS) -r requirements/peers.txt 2>/dev/null || \
 	  grep -v '^#' requirements/peers.txt | while read -r peer; do \
-	    $(PIP) install --only-binary :all: -c requirements/peers.txt "$$peer" 2>/dev/null || \
-	      echo "$${peer%%=*} could not be installed from a wheel, so its tests will skip."; \
+	    $(PIP_PEERS) -c requirements/peers.txt "$$peer" 2>/dev/null || \
+	      echo "$${peer%%=*} could not be installed, so its tests will skip."; \
 	  done
 	touch $@
 
@@ -128,18 +129,6 @@ test-long: build $(VENV)/.test
 
 test-full: build $(VENV)/.test
 	NOKV_TEST_COUNTS=t1 $(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder --timeout 3600 $(PYTEST_ARGS)
-
-# Test the same build in an environment with the lowest version of each dependency that pyproject.toml allows.
-LOWEST := build/lowest
-LOWEST_TESTS := tests/e2e/cli/test_bad_input.py tests/e2e/promotion/test_main_job.py::test_the_demo_command \
-  tests/e2e/redis_gateway/test_server.py \
-  $(addprefix tests/unit/,backup cli client dashboard gateways/etcd/test_server.py rpc shell engine/test_table.py)
-test-lowest: DIST := $(LOWEST)-wheel
-test-lowest: wheel
-	$(PY) -m venv --clear $(LOWEST)
-	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install $$($(PY) scripts/dev/lowest.py) build/wheel/*.whl \
-	  $$(grep -hE '^(pytest|hypothesis|pexpect|pyte|plyvel|rocksdict|redis)' requirements/{test,peers}.txt | cut -d';' -f1)
-	$(LOWEST)/bin/python -m pytest -n $(TEST_JOBS) --dist loadfile -m "not long" $(LOWEST_TESTS) $(PYTEST_ARGS)
 
 demo: build
 	$(PY) scripts/ops/demo.py $(DEMO_ARGS)

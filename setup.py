@@ -31,7 +31,7 @@ gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the gar
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
 PORTABLE = os.environ.get("NOKV_PORTABLE") == "1"
-FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED")) and sys.version_info >= (3, 14)
+FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 
 SOURCES = sorted(Path("nokv/_ext").glob("*/*.pyx"))
 HEADERS = sorted(str(header) for header in Path("nokv/_ext").glob("*/*.h"))  # Cython knows the .pxd files

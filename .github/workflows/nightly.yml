@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [package, lowest, seeds, mutants, benchmarks, costs, adapters, eviction, large, full, asan_full, cross, pythons, newest, clang, portable, free_threaded]
+        stage: [package, seeds, mutants, benchmarks, costs, adapters, eviction, large, full, asan_full, cross, newest, clang, portable, free_threaded]
     uses: ./.github/workflows/stages.yml
     with:
       stages: ${{ matrix.stage }}

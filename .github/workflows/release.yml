@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: [cp311, cp312, cp313, cp314, cp314t, cp315, cp315t]
+        python: [cp314, cp314t, cp315, cp315t]
         target:
           - { os: ubuntu-latest, tag: manylinux_x86_64 }
           - { os: ubuntu-latest, tag: musllinux_x86_64 }
@@ -34,7 +34,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install cibuildwheel
       - run: python -m cibuildwheel --output-dir dist --only ${{ matrix.python }}-${{ matrix.target.tag }}
       - uses: actions/upload-artifact@v4
@@ -48,7 +48,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install build
       - run: python -m build --sdist
       - name: Check that the tag names this version

@@ -19,13 +19,16 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # The tests mount small file systems, make network namespaces and trace system calls.
       options: --privileged --init --shm-size 2g --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The upgrade test builds an earlier release.
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: .node-version
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,12 +1,8 @@
 """Type aliases that all stores share. Pure."""
 
 from collections.abc import Iterable
+from datetime import timedelta as timedelta
 from typing import TYPE_CHECKING, Literal
-
-if TYPE_CHECKING:
-    from datetime import timedelta as timedelta
-else:
-    from _datetime import timedelta  # on Python 3.11, `datetime` first defines all its classes in Python
 
 # A key, its value, and the Unix time in milliseconds at which it expires (None if it does not).
 Row = tuple[bytes, bytes, int | None]
@@ -14,15 +10,8 @@ Row = tuple[bytes, bytes, int | None]
 Buffer = bytes | bytearray | memoryview
 
 if TYPE_CHECKING:
+    from collections.abc import Buffer as AnyBuffer
     from typing import Protocol
-
-    from typing_extensions import Buffer as AnyBuffer
-
-    class Array(Protocol):
-        """A numpy array, whose stubs declare it a buffer only from Python 3.12 on."""
-
-        @property
-        def __array_interface__(self) -> object: ...
 
     class Named(Protocol):
         """The handle of a family, of any kind of store."""
@@ -30,7 +19,7 @@ if TYPE_CHECKING:
         @property
         def name(self) -> str: ...
 
-    BytesLike = AnyBuffer | Array
+    BytesLike = AnyBuffer
     FamilyLike = Named | str | int | None  # None is the plain family.
 else:
     BytesLike = Buffer

@@ -148,7 +148,6 @@ class ClusterBackend(Backend):
         await self.sender.close()
 
     # -- locks --------------------------------------------------------------------------------------------------------
-    # `cached_property` would not do here: in Python 3.11 it has one lock for all instances, which a fork may find held.
     @property
     def steps(self) -> Steps:
         """The sender of transaction steps. It is loaded on first use, because most programs never meet a lock."""

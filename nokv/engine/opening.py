@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterable
 from typing import Unpack
 
@@ -25,9 +24,9 @@ from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles, let_go
 from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
-from nokv.errors import NotSupported, UsageError
+from nokv.errors import UsageError
 
-__all__ = ["check_interpreter", "open_db"]
+__all__ = ["open_db"]
 
 
 def open_db(
@@ -62,9 +61,8 @@ def open_db(
     expects, and applications leave it unchanged.
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError,
-    and NotSupported (a newer format, such a mount, or Python 3.13 without the GIL)."""
+    and NotSupported (a newer format, or such a mount)."""
     # 1. Check the arguments.
-    check_interpreter()
     name = directory_name(path)
     if durability not in DURABILITIES:
         raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
@@ -110,15 +108,6 @@ def open_db(
 
         # A writable open is shielded from Ctrl-C, unless the caller has injected an executor.
         return make() if read_only or executor is not None else _undisturbed(make)
-
-
-def check_interpreter() -> None:
-    """Raise NotSupported if Python 3.13 runs without the GIL. The engine lock that replaces it needs Python 3.14."""
-    if sys.version_info < (3, 14) and not getattr(sys, "_is_gil_enabled", lambda: True)():
-        raise NotSupported(
-            "NoKV needs the GIL before Python 3.14: without it, threads would crash this process or lose writes",
-            hint="use Python 3.14 or later, or start Python without PYTHON_GIL=0 and -X gil=0",
-        )
 
 
 def _undisturbed(make: Callable[[], DB]) -> DB:

@@ -1,12 +1,11 @@
 """Keeps Ctrl-C from leaving a lock held.
 
-Python 3.14 may run a signal handler after a compiled `__enter__` has returned, but before the `with` block has begun.
-If the handler raises, `__exit__` is never called. Earlier versions have no such gap.
+Python may run a signal handler after a compiled `__enter__` has returned, but before the `with` block has begun.
+If the handler raises, `__exit__` is never called.
 """
 
 from __future__ import annotations
 
-import sys
 from contextlib import AbstractContextManager
 from operator import attrgetter, methodcaller
 from typing import Any, TypeVar, cast
@@ -20,9 +19,7 @@ _Lock = TypeVar("_Lock", bound=AbstractContextManager[Any])
 
 def interrupt_safe(lock: _Lock) -> _Lock:
     """Return `lock` in a form that `with` always releases. Use it for each lock that the main thread may take."""
-    if sys.version_info >= (3, 14):
-        return cast(_Lock, _SafeLock(lock))
-    return lock
+    return cast(_Lock, _SafeLock(lock))
 
 
 class _Method(property):

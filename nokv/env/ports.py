@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
-Buffer = bytes | bytearray | memoryview  # collections.abc.Buffer needs Python 3.12
+Buffer = bytes | bytearray | memoryview
 
 __all__ = ["Clock", "DirectoryLock", "Executor", "Files", "LogFile", "Randrange", "SchedulingClock", "WritableFile"]
 

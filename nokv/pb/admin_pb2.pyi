@@ -51,7 +51,7 @@ class RegionStatusResponse(_message.Message):
     merged_into: int
     format_v4: bool
     operations_per_s: int
-    def __init__(self, hosted: bool = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: bool = ..., operations_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, hosted: _Optional[bool] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: _Optional[bool] = ..., operations_per_s: _Optional[int] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
     __slots__ = ("peer_id", "state", "match_index", "next_index", "learner", "active")
@@ -67,7 +67,7 @@ class PeerProgress(_message.Message):
     next_index: int
     learner: bool
     active: bool
-    def __init__(self, peer_id: _Optional[int] = ..., state: _Optional[str] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., learner: bool = ..., active: bool = ...) -> None: ...
+    def __init__(self, peer_id: _Optional[int] = ..., state: _Optional[str] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., learner: _Optional[bool] = ..., active: _Optional[bool] = ...) -> None: ...
 
 class AddPeerRequest(_message.Message):
     __slots__ = ("region_id", "peer", "store_address", "destination")
@@ -131,7 +131,7 @@ class SplitRegionRequest(_message.Message):
     region_id: int
     key: bytes
     for_copy: bool
-    def __init__(self, region_id: _Optional[int] = ..., key: _Optional[bytes] = ..., for_copy: bool = ...) -> None: ...
+    def __init__(self, region_id: _Optional[int] = ..., key: _Optional[bytes] = ..., for_copy: _Optional[bool] = ...) -> None: ...
 
 class SplitRegionResponse(_message.Message):
     __slots__ = ("region", "child")
@@ -230,7 +230,7 @@ class DrainStoreRequest(_message.Message):
     __slots__ = ("undo",)
     UNDO_FIELD_NUMBER: _ClassVar[int]
     undo: bool
-    def __init__(self, undo: bool = ...) -> None: ...
+    def __init__(self, undo: _Optional[bool] = ...) -> None: ...
 
 class DrainStoreResponse(_message.Message):
     __slots__ = ("drains", "regions", "used_bytes")
@@ -240,7 +240,7 @@ class DrainStoreResponse(_message.Message):
     drains: bool
     regions: int
     used_bytes: int
-    def __init__(self, drains: bool = ..., regions: _Optional[int] = ..., used_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, drains: _Optional[bool] = ..., regions: _Optional[int] = ..., used_bytes: _Optional[int] = ...) -> None: ...
 
 class PrepareTargetRequest(_message.Message):
     __slots__ = ("region", "peer", "stores")
@@ -292,7 +292,7 @@ class ExpiriesResponse(_message.Message):
     found: _containers.RepeatedCompositeFieldContainer[Expiry]
     next_key: bytes
     covers_more_keys: bool
-    def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ..., covers_more_keys: bool = ...) -> None: ...
+    def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ..., covers_more_keys: _Optional[bool] = ...) -> None: ...
 
 class ExecutionStatusRequest(_message.Message):
     __slots__ = ("region_id", "transition_id", "brief")
@@ -302,7 +302,7 @@ class ExecutionStatusRequest(_message.Message):
     region_id: int
     transition_id: str
     brief: bool
-    def __init__(self, region_id: _Optional[int] = ..., transition_id: _Optional[str] = ..., brief: bool = ...) -> None: ...
+    def __init__(self, region_id: _Optional[int] = ..., transition_id: _Optional[str] = ..., brief: _Optional[bool] = ...) -> None: ...
 
 class StoreFigures(_message.Message):
     __slots__ = ("reads", "writes", "latencies_us", "compacted_bytes", "disk_bytes", "lags", "disk_free_bytes", "disk_size_bytes", "memory_bytes")
@@ -451,7 +451,7 @@ class ExecutionStatusResponse(_message.Message):
     snapshot_bytes_owed: _containers.ScalarMap[int, int]
     catch_up: CatchUp
     waiting_writes: _containers.RepeatedCompositeFieldContainer[WaitingWrites]
-    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., overloaded: bool = ..., unserved: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., snapshot_bytes_owed: _Optional[_Mapping[int, int]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., waiting_writes: _Optional[_Iterable[_Union[WaitingWrites, _Mapping]]] = ...) -> None: ...
+    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., overloaded: _Optional[bool] = ..., unserved: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., snapshot_bytes_owed: _Optional[_Mapping[int, int]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., waiting_writes: _Optional[_Iterable[_Union[WaitingWrites, _Mapping]]] = ...) -> None: ...
 
 class WaitingWrites(_message.Message):
     __slots__ = ("region_id", "state", "requests")
@@ -527,7 +527,7 @@ class ExplainGetResponse(_message.Message):
     found: bool
     value_bytes: int
     elapsed_ns: int
-    def __init__(self, steps: _Optional[_Iterable[_Union[ExplainedStep, _Mapping]]] = ..., found: bool = ..., value_bytes: _Optional[int] = ..., elapsed_ns: _Optional[int] = ...) -> None: ...
+    def __init__(self, steps: _Optional[_Iterable[_Union[ExplainedStep, _Mapping]]] = ..., found: _Optional[bool] = ..., value_bytes: _Optional[int] = ..., elapsed_ns: _Optional[int] = ...) -> None: ...
 
 class MeetCoordinatorRequest(_message.Message):
     __slots__ = ("address", "coordinator_id", "cluster_id", "store_incarnation")

@@ -7,7 +7,7 @@ from nokv.pb import admin_pb2 as nokv_dot_pb_dot_admin__pb2
 from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import raft_pb2 as nokv_dot_pb_dot_raft__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -20,14 +20,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/admin_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/admin_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class AdminStub(object):
+class AdminStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -163,7 +163,7 @@ class AdminStub(object):
                 _registered_method=True)
 
 
-class AdminServicer(object):
+class AdminServicer:
     """Missing associated documentation comment in .proto file."""
 
     def RegionStatus(self, request, context):
@@ -452,7 +452,7 @@ def add_AdminServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Admin(object):
+class Admin:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -50,7 +50,7 @@ class ViewInfo(_message.Message):
     freshness: Freshness
     cluster_id: str
     coordinators: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, served: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., current: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., root_lag: _Optional[int] = ..., degraded: _Optional[str] = ..., served_by_lease_holder: bool = ..., source: _Optional[str] = ..., catch_up: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, str]] = ..., cluster_id: _Optional[str] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, served: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., current: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., root_lag: _Optional[int] = ..., degraded: _Optional[str] = ..., served_by_lease_holder: _Optional[bool] = ..., source: _Optional[str] = ..., catch_up: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, str]] = ..., cluster_id: _Optional[str] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Route(_message.Message):
     __slots__ = ("region", "leader", "stores", "used_bytes", "keys", "reads_per_s", "writes_per_s")
@@ -174,7 +174,7 @@ class ReachedCoordinator(_message.Message):
     reach: Reach
     at_advertised: bool
     address: str
-    def __init__(self, id: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., at_advertised: bool = ..., address: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., at_advertised: _Optional[bool] = ..., address: _Optional[str] = ...) -> None: ...
 
 class ReachedCoordinators(_message.Message):
     __slots__ = ("answered", "configured")
@@ -221,7 +221,7 @@ class StoreHeartbeatRequest(_message.Message):
     standbys: int
     number: int
     reached: ReachedCoordinators
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., part_bytes: _Optional[int] = ..., standbys: _Optional[int] = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: _Optional[bool] = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., part_bytes: _Optional[int] = ..., standbys: _Optional[int] = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "destination", "conf_version")
@@ -304,7 +304,7 @@ class StoreHeartbeatResponse(_message.Message):
     address: str
     reach: Reach
     lost_starts: _containers.ScalarMap[int, int]
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., format_v4: bool = ..., format_v5: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -336,7 +336,7 @@ class LeaderReport(_message.Message):
     reads_per_s: int
     writes_per_s: int
     unmeasured: bool
-    def __init__(self, region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., leader: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., reads_per_s: _Optional[int] = ..., writes_per_s: _Optional[int] = ..., unmeasured: bool = ...) -> None: ...
+    def __init__(self, region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., leader: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., reads_per_s: _Optional[int] = ..., writes_per_s: _Optional[int] = ..., unmeasured: _Optional[bool] = ...) -> None: ...
 
 class RegionHeartbeatRequest(_message.Message):
     __slots__ = ("regions",)
@@ -401,7 +401,7 @@ class PausePlacementRequest(_message.Message):
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     owner: str
     paused: bool
-    def __init__(self, owner: _Optional[str] = ..., paused: bool = ...) -> None: ...
+    def __init__(self, owner: _Optional[str] = ..., paused: _Optional[bool] = ...) -> None: ...
 
 class PausePlacementResponse(_message.Message):
     __slots__ = ()
@@ -454,7 +454,7 @@ class TsoRequest(_message.Message):
     client: str
     watched: WatchedKeys
     never_resumes: bool
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ..., watched: _Optional[_Union[WatchedKeys, _Mapping]] = ..., never_resumes: bool = ...) -> None: ...
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: _Optional[bool] = ..., client: _Optional[str] = ..., watched: _Optional[_Union[WatchedKeys, _Mapping]] = ..., never_resumes: _Optional[bool] = ...) -> None: ...
 
 class TsoResponse(_message.Message):
     __slots__ = ("first", "count", "era", "relayed")
@@ -466,7 +466,7 @@ class TsoResponse(_message.Message):
     count: int
     era: int
     relayed: bool
-    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ..., relayed: bool = ...) -> None: ...
+    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ..., relayed: _Optional[bool] = ...) -> None: ...
 
 class DateWritesRequest(_message.Message):
     __slots__ = ("count", "released", "lease_ms")
@@ -476,7 +476,7 @@ class DateWritesRequest(_message.Message):
     count: int
     released: bool
     lease_ms: int
-    def __init__(self, count: _Optional[int] = ..., released: bool = ..., lease_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, count: _Optional[int] = ..., released: _Optional[bool] = ..., lease_ms: _Optional[int] = ...) -> None: ...
 
 class DateWritesResponse(_message.Message):
     __slots__ = ("first", "lease_ms", "recall")
@@ -486,7 +486,7 @@ class DateWritesResponse(_message.Message):
     first: int
     lease_ms: int
     recall: bool
-    def __init__(self, first: _Optional[int] = ..., lease_ms: _Optional[int] = ..., recall: bool = ...) -> None: ...
+    def __init__(self, first: _Optional[int] = ..., lease_ms: _Optional[int] = ..., recall: _Optional[bool] = ...) -> None: ...
 
 class PutStoreRequest(_message.Message):
     __slots__ = ("store",)
@@ -547,7 +547,7 @@ class StoreView(_message.Message):
     stall: str
     silent_ms: int
     slow_disk: str
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., stall: _Optional[str] = ..., silent_ms: _Optional[int] = ..., slow_disk: _Optional[str] = ...) -> None: ...
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: _Optional[bool] = ..., stall: _Optional[str] = ..., silent_ms: _Optional[int] = ..., slow_disk: _Optional[str] = ...) -> None: ...
 
 class ListStoresRequest(_message.Message):
     __slots__ = ()
@@ -569,7 +569,7 @@ class StoreIdentityRequest(_message.Message):
     store_id: int
     supports_v4: bool
     supports_v5: bool
-    def __init__(self, store_id: _Optional[int] = ..., supports_v4: bool = ..., supports_v5: bool = ...) -> None: ...
+    def __init__(self, store_id: _Optional[int] = ..., supports_v4: _Optional[bool] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "format_v5", "lost", "heartbeat_number", "version")
@@ -597,7 +597,7 @@ class StoreIdentityResponse(_message.Message):
     lost: bool
     heartbeat_number: int
     version: str
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., format_v4: bool = ..., format_v5: bool = ..., lost: bool = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: _Optional[bool] = ..., switches_formats: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., lost: _Optional[bool] = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)
@@ -611,7 +611,7 @@ class PublishRootEventResponse(_message.Message):
     ALREADY_FIELD_NUMBER: _ClassVar[int]
     token: _meta_pb2.RootToken
     already: bool
-    def __init__(self, token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., already: bool = ...) -> None: ...
+    def __init__(self, token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., already: _Optional[bool] = ...) -> None: ...
 
 class AssessRootEventRequest(_message.Message):
     __slots__ = ("events", "expected_revision")
@@ -742,4 +742,4 @@ class CoordinatorStatusResponse(_message.Message):
     coordinators: _containers.RepeatedScalarFieldContainer[str]
     clients: _containers.RepeatedCompositeFieldContainer[ClientCertificate]
     awaits_conversion: bool
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ..., clients: _Optional[_Iterable[_Union[ClientCertificate, _Mapping]]] = ..., awaits_conversion: bool = ...) -> None: ...
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: _Optional[bool] = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: _Optional[bool] = ..., plans_repairs: _Optional[bool] = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ..., clients: _Optional[_Iterable[_Union[ClientCertificate, _Mapping]]] = ..., awaits_conversion: _Optional[bool] = ...) -> None: ...

@@ -7,7 +7,7 @@ from nokv.pb import coordinator_pb2 as nokv_dot_pb_dot_coordinator__pb2
 from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import root_pb2 as nokv_dot_pb_dot_root__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -20,14 +20,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/coordinator_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/coordinator_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CoordinatorStub(object):
+class CoordinatorStub:
     """A standby answers AllocId and Tso with FAILED_PRECONDITION and the trailers `nokv-error: not-lease-holder`,
     `nokv-leader: <address of the holder, if known>`.
     """
@@ -165,7 +165,7 @@ class CoordinatorStub(object):
                 _registered_method=True)
 
 
-class CoordinatorServicer(object):
+class CoordinatorServicer:
     """A standby answers AllocId and Tso with FAILED_PRECONDITION and the trailers `nokv-error: not-lease-holder`,
     `nokv-leader: <address of the holder, if known>`.
     """
@@ -456,7 +456,7 @@ def add_CoordinatorServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Coordinator(object):
+class Coordinator:
     """A standby answers AllocId and Tso with FAILED_PRECONDITION and the trailers `nokv-error: not-lease-holder`,
     `nokv-leader: <address of the holder, if known>`.
     """

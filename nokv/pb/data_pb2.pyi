@@ -28,7 +28,7 @@ class GetRequest(_message.Message):
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     with_version: bool
     with_ttl: bool
-    def __init__(self, family: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., with_version: bool = ..., with_ttl: bool = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., with_version: _Optional[bool] = ..., with_ttl: _Optional[bool] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("results",)
@@ -46,7 +46,7 @@ class GetResult(_message.Message):
     value: bytes
     version: int
     ttl_ms: int
-    def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, found: _Optional[bool] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
     __slots__ = ("family", "key", "value", "ttl_ms", "expected_version", "keep_ttl")
@@ -62,7 +62,7 @@ class PutRequest(_message.Message):
     ttl_ms: int
     expected_version: int
     keep_ttl: bool
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., expected_version: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., expected_version: _Optional[int] = ..., keep_ttl: _Optional[bool] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("version",)
@@ -96,7 +96,7 @@ class DeleteRangeRequest(_message.Message):
     end_key: bytes
     prefix: bytes
     all: bool
-    def __init__(self, family: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., all: bool = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., all: _Optional[bool] = ...) -> None: ...
 
 class DeleteRangeResponse(_message.Message):
     __slots__ = ()
@@ -128,7 +128,7 @@ class ScanRequest(_message.Message):
     limit: int
     reverse: bool
     keys_only: bool
-    def __init__(self, family: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("pairs",)
@@ -164,7 +164,7 @@ class Condition(_message.Message):
     value_equals: bytes
     exists: bool
     version_equals: int
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value_equals: _Optional[bytes] = ..., exists: bool = ..., version_equals: _Optional[int] = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value_equals: _Optional[bytes] = ..., exists: _Optional[bool] = ..., version_equals: _Optional[int] = ...) -> None: ...
 
 class Write(_message.Message):
     __slots__ = ("family", "key", "put", "delete", "ttl_ms", "keep_ttl")
@@ -180,7 +180,7 @@ class Write(_message.Message):
     delete: bool
     ttl_ms: int
     keep_ttl: bool
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: bool = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: _Optional[bool] = ...) -> None: ...
 
 class TxnResponse(_message.Message):
     __slots__ = ("succeeded", "failed_conditions")
@@ -188,7 +188,7 @@ class TxnResponse(_message.Message):
     FAILED_CONDITIONS_FIELD_NUMBER: _ClassVar[int]
     succeeded: bool
     failed_conditions: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, succeeded: bool = ..., failed_conditions: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, succeeded: _Optional[bool] = ..., failed_conditions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("family", "prefix", "after")

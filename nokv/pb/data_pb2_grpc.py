@@ -5,7 +5,7 @@ import warnings
 
 from nokv.pb import data_pb2 as nokv_dot_pb_dot_data__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/data_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/data_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class DataStub(object):
+class DataStub:
     """Reads need the role `reader`. All other calls need the role `writer`.
     """
 
@@ -77,7 +77,7 @@ class DataStub(object):
                 _registered_method=True)
 
 
-class DataServicer(object):
+class DataServicer:
     """Reads need the role `reader`. All other calls need the role `writer`.
     """
 
@@ -189,7 +189,7 @@ def add_DataServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Data(object):
+class Data:
     """Reads need the role `reader`. All other calls need the role `writer`.
     """
 

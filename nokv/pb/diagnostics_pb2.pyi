@@ -165,7 +165,7 @@ class HeldTimestamp(_message.Message):
     age_ms: int
     renewed: bool
     ends_in_ms: int
-    def __init__(self, kind: _Optional[str] = ..., client: _Optional[str] = ..., timestamp: _Optional[int] = ..., age_ms: _Optional[int] = ..., renewed: bool = ..., ends_in_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., client: _Optional[str] = ..., timestamp: _Optional[int] = ..., age_ms: _Optional[int] = ..., renewed: _Optional[bool] = ..., ends_in_ms: _Optional[int] = ...) -> None: ...
 
 class HoldsResponse(_message.Message):
     __slots__ = ("safe_point", "safe_point_age_ms", "unknown_for_ms", "holds")
@@ -185,7 +185,7 @@ class ReleaseHoldsRequest(_message.Message):
     WATCHERS_FIELD_NUMBER: _ClassVar[int]
     client: str
     watchers: bool
-    def __init__(self, client: _Optional[str] = ..., watchers: bool = ...) -> None: ...
+    def __init__(self, client: _Optional[str] = ..., watchers: _Optional[bool] = ...) -> None: ...
 
 class ReleaseHoldsResponse(_message.Message):
     __slots__ = ()

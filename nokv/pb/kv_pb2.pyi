@@ -77,7 +77,7 @@ class RegionCommands(_message.Message):
     follower: bool
     ts_reached: bool
     key_regions: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request_id: _Optional[int] = ..., context: _Optional[_Union[RegionContext, _Mapping]] = ..., write: bool = ..., deadline_ms: _Optional[int] = ..., read_ts: _Optional[int] = ..., commands: _Optional[bytes] = ..., answer_bytes_max: _Optional[int] = ..., more: bool = ..., passing: _Optional[_Iterable[int]] = ..., follower: bool = ..., ts_reached: bool = ..., key_regions: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., context: _Optional[_Union[RegionContext, _Mapping]] = ..., write: _Optional[bool] = ..., deadline_ms: _Optional[int] = ..., read_ts: _Optional[int] = ..., commands: _Optional[bytes] = ..., answer_bytes_max: _Optional[int] = ..., more: _Optional[bool] = ..., passing: _Optional[_Iterable[int]] = ..., follower: _Optional[bool] = ..., ts_reached: _Optional[bool] = ..., key_regions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class NotLeaderInfo(_message.Message):
     __slots__ = ("region_id", "leader", "address")
@@ -103,7 +103,7 @@ class RegionError(_message.Message):
     current_regions: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Region]
     ambiguous: bool
     claimed: bool
-    def __init__(self, kind: _Optional[_Union[RegionErrorKind, str]] = ..., message: _Optional[str] = ..., not_leader: _Optional[_Union[NotLeaderInfo, _Mapping]] = ..., current_regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., ambiguous: bool = ..., claimed: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[RegionErrorKind, str]] = ..., message: _Optional[str] = ..., not_leader: _Optional[_Union[NotLeaderInfo, _Mapping]] = ..., current_regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., ambiguous: _Optional[bool] = ..., claimed: _Optional[bool] = ...) -> None: ...
 
 class RegionReply(_message.Message):
     __slots__ = ("request_id", "error", "results", "commit_ts", "more", "read_ts", "waited_ms")
@@ -121,7 +121,7 @@ class RegionReply(_message.Message):
     more: bool
     read_ts: int
     waited_ms: int
-    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[RegionError, _Mapping]] = ..., results: _Optional[bytes] = ..., commit_ts: _Optional[int] = ..., more: bool = ..., read_ts: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[RegionError, _Mapping]] = ..., results: _Optional[bytes] = ..., commit_ts: _Optional[int] = ..., more: _Optional[bool] = ..., read_ts: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...
 
 class KvBatchRequest(_message.Message):
     __slots__ = ("groups", "dropped")
@@ -137,7 +137,7 @@ class KvBatchResponse(_message.Message):
     CLUSTER_V3_FIELD_NUMBER: _ClassVar[int]
     replies: _containers.RepeatedCompositeFieldContainer[RegionReply]
     cluster_v3: bool
-    def __init__(self, replies: _Optional[_Iterable[_Union[RegionReply, _Mapping]]] = ..., cluster_v3: bool = ...) -> None: ...
+    def __init__(self, replies: _Optional[_Iterable[_Union[RegionReply, _Mapping]]] = ..., cluster_v3: _Optional[bool] = ...) -> None: ...
 
 class AboutRequest(_message.Message):
     __slots__ = ()

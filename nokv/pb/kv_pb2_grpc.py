@@ -5,7 +5,7 @@ import warnings
 
 from nokv.pb import kv_pb2 as nokv_dot_pb_dot_kv__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/kv_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/kv_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class KvStub(object):
+class KvStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class KvStub(object):
                 _registered_method=True)
 
 
-class KvServicer(object):
+class KvServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Batch(self, request_iterator, context):
@@ -131,7 +131,7 @@ def add_KvServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Kv(object):
+class Kv:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

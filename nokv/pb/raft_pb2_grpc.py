@@ -5,7 +5,7 @@ import warnings
 
 from nokv.pb import raft_pb2 as nokv_dot_pb_dot_raft__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/raft_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/raft_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RaftTransportStub(object):
+class RaftTransportStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class RaftTransportStub(object):
                 _registered_method=True)
 
 
-class RaftTransportServicer(object):
+class RaftTransportServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Step(self, request_iterator, context):
@@ -83,7 +83,7 @@ def add_RaftTransportServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RaftTransport(object):
+class RaftTransport:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -168,7 +168,7 @@ class RootEvent(_message.Message):
     holds: HoldTimes
     format_v5: bool
     reason: str
-    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: bool = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ..., format_v4: bool = ..., drains: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: bool = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: _Optional[bool] = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ..., format_v4: _Optional[bool] = ..., drains: _Optional[bool] = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class RootBatch(_message.Message):
     __slots__ = ("proposer", "request_id", "expected_revision", "events")
@@ -212,7 +212,7 @@ class RootLease(_message.Message):
     revision: int
     unended_era: int
     reattached: bool
-    def __init__(self, holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., sealed: bool = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., released: bool = ..., confirmed: bool = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., incarnation: _Optional[str] = ..., revision: _Optional[int] = ..., unended_era: _Optional[int] = ..., reattached: bool = ...) -> None: ...
+    def __init__(self, holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., sealed: _Optional[bool] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., released: _Optional[bool] = ..., confirmed: _Optional[bool] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., incarnation: _Optional[str] = ..., revision: _Optional[int] = ..., unended_era: _Optional[int] = ..., reattached: _Optional[bool] = ...) -> None: ...
 
 class FinishedTransition(_message.Message):
     __slots__ = ("transition_id", "region_id", "phase", "revision")
@@ -238,7 +238,7 @@ class PendingPeerChange(_message.Message):
     peer: _meta_pb2.Peer
     removal: bool
     target: _meta_pb2.Region
-    def __init__(self, transition_id: _Optional[str] = ..., region_id: _Optional[int] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., removal: bool = ..., target: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
+    def __init__(self, transition_id: _Optional[str] = ..., region_id: _Optional[int] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., removal: _Optional[bool] = ..., target: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
 
 class PendingRangeChange(_message.Message):
     __slots__ = ("transition_id", "merge", "target", "other")
@@ -250,7 +250,7 @@ class PendingRangeChange(_message.Message):
     merge: bool
     target: _meta_pb2.Region
     other: _meta_pb2.Region
-    def __init__(self, transition_id: _Optional[str] = ..., merge: bool = ..., target: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
+    def __init__(self, transition_id: _Optional[str] = ..., merge: _Optional[bool] = ..., target: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
 
 class StoreIncarnation(_message.Message):
     __slots__ = ("store_id", "number", "token", "lost", "drains")
@@ -264,7 +264,7 @@ class StoreIncarnation(_message.Message):
     token: str
     lost: bool
     drains: bool
-    def __init__(self, store_id: _Optional[int] = ..., number: _Optional[int] = ..., token: _Optional[str] = ..., lost: bool = ..., drains: bool = ...) -> None: ...
+    def __init__(self, store_id: _Optional[int] = ..., number: _Optional[int] = ..., token: _Optional[str] = ..., lost: _Optional[bool] = ..., drains: _Optional[bool] = ...) -> None: ...
 
 class RootState(_message.Message):
     __slots__ = ("last", "cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "lease", "stores", "regions", "pending", "sealed", "finished", "era", "pending_ranges", "cluster_id", "incarnations", "roots", "format_v3", "format_v4", "replicas", "holds", "format_v5")
@@ -310,7 +310,7 @@ class RootState(_message.Message):
     replicas: int
     holds: HoldTimes
     format_v5: bool
-    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: bool = ..., format_v4: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: bool = ...) -> None: ...
+    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: _Optional[bool] = ...) -> None: ...
 
 class RootCheckpoint(_message.Message):
     __slots__ = ("state", "events", "applied_index", "applied_term", "membership")
@@ -338,7 +338,7 @@ class RootMembership(_message.Message):
     voters_outgoing: _containers.RepeatedScalarFieldContainer[int]
     learners_next: _containers.RepeatedScalarFieldContainer[int]
     auto_leave: bool
-    def __init__(self, voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., voters_outgoing: _Optional[_Iterable[int]] = ..., learners_next: _Optional[_Iterable[int]] = ..., auto_leave: bool = ...) -> None: ...
+    def __init__(self, voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., voters_outgoing: _Optional[_Iterable[int]] = ..., learners_next: _Optional[_Iterable[int]] = ..., auto_leave: _Optional[bool] = ...) -> None: ...
 
 class RootAppendRequest(_message.Message):
     __slots__ = ("events", "expected_revision")
@@ -356,7 +356,7 @@ class RootAppendResponse(_message.Message):
     events: _containers.RepeatedCompositeFieldContainer[RootEvent]
     state: RootState
     already: bool
-    def __init__(self, events: _Optional[_Iterable[_Union[RootEvent, _Mapping]]] = ..., state: _Optional[_Union[RootState, _Mapping]] = ..., already: bool = ...) -> None: ...
+    def __init__(self, events: _Optional[_Iterable[_Union[RootEvent, _Mapping]]] = ..., state: _Optional[_Union[RootState, _Mapping]] = ..., already: _Optional[bool] = ...) -> None: ...
 
 class RootAssessRequest(_message.Message):
     __slots__ = ("events", "expected_revision")
@@ -408,7 +408,7 @@ class RootSnapshotRequest(_message.Message):
     WITHOUT_CATALOG_FIELD_NUMBER: _ClassVar[int]
     linearizable: bool
     without_catalog: bool
-    def __init__(self, linearizable: bool = ..., without_catalog: bool = ...) -> None: ...
+    def __init__(self, linearizable: _Optional[bool] = ..., without_catalog: _Optional[bool] = ...) -> None: ...
 
 class RootSnapshotResponse(_message.Message):
     __slots__ = ("state",)
@@ -436,7 +436,7 @@ class RootTailResponse(_message.Message):
     state: RootState
     last: _meta_pb2.RootToken
     more: bool
-    def __init__(self, outcome: _Optional[str] = ..., events: _Optional[_Iterable[_Union[RootEvent, _Mapping]]] = ..., state: _Optional[_Union[RootState, _Mapping]] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, outcome: _Optional[str] = ..., events: _Optional[_Iterable[_Union[RootEvent, _Mapping]]] = ..., state: _Optional[_Union[RootState, _Mapping]] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class RootStatusRequest(_message.Message):
     __slots__ = ("node_id", "address", "directory", "incarnation")
@@ -503,7 +503,7 @@ class RootStatusResponse(_message.Message):
     founders: _containers.RepeatedCompositeFieldContainer[RootPeer]
     release: _meta_pb2.Release
     incarnations: _containers.ScalarMap[str, int]
-    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., incarnations: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: _Optional[bool] = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., incarnations: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class RootMember(_message.Message):
     __slots__ = ("node_id", "address", "voter", "peer_id", "match_index", "active")
@@ -519,7 +519,7 @@ class RootMember(_message.Message):
     peer_id: int
     match_index: int
     active: bool
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., peer_id: _Optional[int] = ..., match_index: _Optional[int] = ..., active: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: _Optional[bool] = ..., peer_id: _Optional[int] = ..., match_index: _Optional[int] = ..., active: _Optional[bool] = ...) -> None: ...
 
 class RootJoinRequest(_message.Message):
     __slots__ = ("root", "empty")
@@ -527,7 +527,7 @@ class RootJoinRequest(_message.Message):
     EMPTY_FIELD_NUMBER: _ClassVar[int]
     root: RootPeer
     empty: bool
-    def __init__(self, root: _Optional[_Union[RootPeer, _Mapping]] = ..., empty: bool = ...) -> None: ...
+    def __init__(self, root: _Optional[_Union[RootPeer, _Mapping]] = ..., empty: _Optional[bool] = ...) -> None: ...
 
 class RootJoinResponse(_message.Message):
     __slots__ = ("root",)
@@ -547,7 +547,7 @@ class RootChangeRequest(_message.Message):
     address: str
     dry_run: bool
     force: bool
-    def __init__(self, action: _Optional[str] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ..., dry_run: bool = ..., force: bool = ...) -> None: ...
+    def __init__(self, action: _Optional[str] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ..., dry_run: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class RootChangeResponse(_message.Message):
     __slots__ = ("members", "text")

@@ -6,7 +6,7 @@ import warnings
 from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import root_pb2 as nokv_dot_pb_dot_root__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -19,14 +19,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/root_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/root_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RootStub(object):
+class RootStub:
     """A non-leader answers Append and linearizable reads with FAILED_PRECONDITION and the trailers
     `nokv-error: not-leader`, `nokv-leader: <address>`; clients follow the redirect.
     """
@@ -94,7 +94,7 @@ class RootStub(object):
                 _registered_method=True)
 
 
-class RootServicer(object):
+class RootServicer:
     """A non-leader answers Append and linearizable reads with FAILED_PRECONDITION and the trailers
     `nokv-error: not-leader`, `nokv-leader: <address>`; clients follow the redirect.
     """
@@ -231,7 +231,7 @@ def add_RootServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Root(object):
+class Root:
     """A non-leader answers Append and linearizable reads with FAILED_PRECONDITION and the trailers
     `nokv-error: not-leader`, `nokv-leader: <address>`; clients follow the redirect.
     """

@@ -96,7 +96,7 @@ class KvGetResponse(_message.Message):
     locked: LockInfo
     found: bool
     value: bytes
-    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., locked: _Optional[_Union[LockInfo, _Mapping]] = ..., found: bool = ..., value: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., locked: _Optional[_Union[LockInfo, _Mapping]] = ..., found: _Optional[bool] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class KvBatchGetRequest(_message.Message):
     __slots__ = ("context", "keys", "read_ts", "ignored_locks")
@@ -118,7 +118,7 @@ class KvBatchGetResponse(_message.Message):
     region_error: _kv_pb2.RegionError
     results: _containers.RepeatedCompositeFieldContainer[KvResult]
     more: bool
-    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., results: _Optional[_Iterable[_Union[KvResult, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., results: _Optional[_Iterable[_Union[KvResult, _Mapping]]] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class KvResult(_message.Message):
     __slots__ = ("locked", "found", "value")
@@ -128,7 +128,7 @@ class KvResult(_message.Message):
     locked: LockInfo
     found: bool
     value: bytes
-    def __init__(self, locked: _Optional[_Union[LockInfo, _Mapping]] = ..., found: bool = ..., value: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, locked: _Optional[_Union[LockInfo, _Mapping]] = ..., found: _Optional[bool] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class KvScanRequest(_message.Message):
     __slots__ = ("context", "start_key", "end_key", "read_ts", "limit", "reverse", "keys_only", "ignored_locks")
@@ -148,7 +148,7 @@ class KvScanRequest(_message.Message):
     reverse: bool
     keys_only: bool
     ignored_locks: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, context: _Optional[_Union[_kv_pb2.RegionContext, _Mapping]] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ..., ignored_locks: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, context: _Optional[_Union[_kv_pb2.RegionContext, _Mapping]] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ..., limit: _Optional[int] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., ignored_locks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class KvScanResponse(_message.Message):
     __slots__ = ("region_error", "locked", "pairs", "more", "resume_key")
@@ -162,7 +162,7 @@ class KvScanResponse(_message.Message):
     pairs: _containers.RepeatedCompositeFieldContainer[KvPair]
     more: bool
     resume_key: bytes
-    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., locked: _Optional[_Union[LockInfo, _Mapping]] = ..., pairs: _Optional[_Iterable[_Union[KvPair, _Mapping]]] = ..., more: bool = ..., resume_key: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, region_error: _Optional[_Union[_kv_pb2.RegionError, _Mapping]] = ..., locked: _Optional[_Union[LockInfo, _Mapping]] = ..., pairs: _Optional[_Iterable[_Union[KvPair, _Mapping]]] = ..., more: _Optional[bool] = ..., resume_key: _Optional[bytes] = ...) -> None: ...
 
 class KvPair(_message.Message):
     __slots__ = ("key", "value")
@@ -196,7 +196,7 @@ class KvMutation(_message.Message):
     put: bytes
     delete: bool
     ttl_ms: int
-    def __init__(self, key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: bool = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: _Optional[bool] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class KvPrewriteRequest(_message.Message):
     __slots__ = ("context", "start_ts", "mutations", "primary_key", "lock_ttl_ms")
@@ -296,7 +296,7 @@ class KvCheckTxnStatusRequest(_message.Message):
     primary_key: bytes
     reader_ts: int
     rollback_if_missing: bool
-    def __init__(self, context: _Optional[_Union[_kv_pb2.RegionContext, _Mapping]] = ..., start_ts: _Optional[int] = ..., primary_key: _Optional[bytes] = ..., reader_ts: _Optional[int] = ..., rollback_if_missing: bool = ...) -> None: ...
+    def __init__(self, context: _Optional[_Union[_kv_pb2.RegionContext, _Mapping]] = ..., start_ts: _Optional[int] = ..., primary_key: _Optional[bytes] = ..., reader_ts: _Optional[int] = ..., rollback_if_missing: _Optional[bool] = ...) -> None: ...
 
 class KvCheckTxnStatusResponse(_message.Message):
     __slots__ = ("region_error", "status")

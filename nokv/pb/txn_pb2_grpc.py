@@ -5,7 +5,7 @@ import warnings
 
 from nokv.pb import txn_pb2 as nokv_dot_pb_dot_txn__pb2
 
-GRPC_GENERATED_VERSION = '1.75.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in nokv/pb/txn_pb2_grpc.py depends on'
+        + ' but the generated code in nokv/pb/txn_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class TxnKvStub(object):
+class TxnKvStub:
     """The transactions have snapshot isolation. The first four calls need the role `reader`, and the others `writer`.
     """
 
@@ -87,7 +87,7 @@ class TxnKvStub(object):
                 _registered_method=True)
 
 
-class TxnKvServicer(object):
+class TxnKvServicer:
     """The transactions have snapshot isolation. The first four calls need the role `reader`, and the others `writer`.
     """
 
@@ -225,7 +225,7 @@ def add_TxnKvServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TxnKv(object):
+class TxnKv:
     """The transactions have snapshot isolation. The first four calls need the role `reader`, and the others `writer`.
     """
 

@@ -1,7 +1,7 @@
 """Build and install the package as a user would, then run the README's example and the demo.
 
     python scripts/dev/check_package.py                    with this interpreter
-    python scripts/dev/check_package.py --python python3.13
+    python scripts/dev/check_package.py --python python3.15
 
 Starting from a clean clone of the last commit, this builds a source distribution and a wheel from that, and also
 installs from the clone's git address. It needs the package `build`. If a step is skipped or fails, the exit code is 1.

@@ -1,4 +1,4 @@
-"""Generate `nokv/pb` from `proto/nokv/pb`. Needs grpcio-tools 1.75.1: newer ones emit code that refuses older runtimes.
+"""Generate `nokv/pb` from `proto/nokv/pb`. The result refuses a grpcio or protobuf that is older than the generator's.
 
     python scripts/dev/gen_proto.py            write nokv/pb
     python scripts/dev/gen_proto.py --out DIR  write DIR/nokv/pb instead (the staleness test compares the two)

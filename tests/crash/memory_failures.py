@@ -14,14 +14,11 @@ import contextlib
 import ctypes
 import faulthandler
 import gc
-import linecache
 import os
-import re
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import CodeType, FrameType, TracebackType
 from typing import Any
 
 import nokv
@@ -119,62 +116,8 @@ class Interpreter:
         self.hooks.set_nomemory(n - 1, n)  # it counts from zero
         try:
             yield
-        except BaseException as error:
-            self.hooks.remove_mem_hooks()
-            for value in forgotten_arguments(error):
-                no_leak(value)
-            raise
         finally:
             self.hooks.remove_mem_hooks()
-
-
-def forgotten_arguments(error: BaseException | None) -> list[Any]:
-    """Return the arguments that CPython 3.11 and 3.12 leaked when an allocation failed.
-
-    This affects functions that keep a variable in a cell for an inner function. If the cell cannot be allocated,
-    MAKE_CELL (Python/ceval.c) jumps to resume_with_error, which takes the stack pointer of a frame that is already
-    running. The pointer becomes -1, so _PyFrame_Clear clears no locals. Because the function has not started, the
-    traceback ends at the line that calls it, which no failure inside the function would do. test_what_cpython_forgets
-    reproduces this without NoKV.
-
-    Only strings, bytes and integers matter. The garbage collector tracks other arguments, so LeakSanitizer finds them.
-    """
-    if sys.version_info[:2] not in ((3, 11), (3, 12)):
-        return []
-    values: list[Any] = []
-    while error is not None:
-        trace = error.__traceback__
-        while trace is not None and trace.tb_next is not None:
-            trace = trace.tb_next
-        code = None if trace is None else _called(trace)
-        if trace is not None and code is not None and code.co_cellvars:
-            values += [value for value in trace.tb_frame.f_locals.values() if type(value) in (str, bytes, int)]
-        error = error.__context__
-    return values
-
-
-def _called(trace: TracebackType) -> CodeType | None:
-    """Return the code of the Python function that is called at this traceback position, or None."""
-    frame: FrameType = trace.tb_frame
-    line, _, column, _ = list(frame.f_code.co_positions())[trace.tb_lasti // 2]
-    if line is None or column is None:
-        return None
-    source = linecache.getline(frame.f_code.co_filename, line).encode()[column:].decode()  # columns count bytes
-    name = re.match(r"[\w.]+(?=\()", source)
-    if name is None:
-        return None
-    first, *rest = name.group().split(".")
-    value = frame.f_locals.get(first, frame.f_globals.get(first))
-    for attribute in rest:
-        value = getattr(value, attribute, None)
-    if isinstance(value, type):
-        value = getattr(value, "__init__", None)
-    return getattr(value, "__code__", None)
-
-
-def no_leak(value: Any) -> None:
-    with contextlib.suppress(AttributeError):  # The sanitizer may not be loaded.
-        ctypes.CDLL(None)["__lsan_ignore_object"](ctypes.c_void_p(id(value)))
 
 
 def make(path: str) -> None:

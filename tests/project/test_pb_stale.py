@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERATOR = "1.75.1"
+GENERATOR = "1.86.1"
 
 
 def test_generated_modules_are_up_to_date(tmp_path: Path) -> None:

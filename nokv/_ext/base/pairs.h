@@ -14,12 +14,11 @@
 enum { NOKV_PAIRS_KEPT = 256, NOKV_PAIR_BYTES_MAX = 4096 };
 
 /* Reuse depends on the layout of these objects, which is known up to Python 3.15. Without the GIL, a count of one proves
- * nothing unless this thread owns the object, and only Python 3.14 and later can tell. */
-#if !defined(Py_GIL_DISABLED)
+ * nothing unless this thread owns the object. */
 #define NOKV_PAIRS_REUSED (PY_VERSION_HEX < 0x03100000)
+#if !defined(Py_GIL_DISABLED)
 #define nokv_is_unused(item) (Py_REFCNT(item) == 1)
 #else
-#define NOKV_PAIRS_REUSED (PY_VERSION_HEX >= 0x030E0000 && PY_VERSION_HEX < 0x03100000)
 #define nokv_is_unused(item) PyUnstable_Object_IsUniquelyReferenced(item)
 #endif
 
@@ -77,9 +76,7 @@ static inline PyObject* nokv_pair(size_t at, const uint8_t* key, size_t key_size
     if (at < NOKV_PAIRS_KEPT && key_size + value_size <= NOKV_PAIR_BYTES_MAX) {
         nokv_kept_pair* kept = &nokv_kept_pairs[nokv_reader_number()][at];
         if (kept->pair != NULL && nokv_is_unused(kept->pair)) {
-#if PY_VERSION_HEX >= 0x030E0000
             ((PyTupleObject*)kept->pair)->ob_hash = -1;
-#endif
             if (!nokv_refill(kept, 0, key, key_size) || !nokv_refill(kept, 1, value, value_size)) return NULL;
         } else {
             PyObject* pair = nokv_new_pair(key, key_size, value, value_size);       /* a finalizer may scan meanwhile */

@@ -10,7 +10,7 @@ from libc.stdint cimport uint8_t
 
 cdef extern from *:
     """
-    #if defined(Py_GIL_DISABLED) && PY_VERSION_HEX >= 0x030E0000 && PY_VERSION_HEX < 0x03100000
+    #if defined(Py_GIL_DISABLED) && PY_VERSION_HEX < 0x03100000
     /* CPython gives an object up when its owner's count reaches zero, so move that count to the shared one. */
     static inline void nokv_disown(PyObject* item) {
         if (item == NULL || !_Py_IsOwnedByCurrentThread(item)) return;

@@ -8,12 +8,8 @@
 #include <stdint.h>
 
 static inline int64_t nokv_monotonic_ns(void) {
-#if PY_VERSION_HEX >= 0x030D0000
     PyTime_t now;
     (void)PyTime_MonotonicRaw(&now);
     return now;
-#else
-    return _PyTime_GetMonotonicClock();
-#endif
 }
 #endif

@@ -58,7 +58,6 @@ _STORES_ITEM = re.compile("[VKG]A*U")  # `[key] = ...`
 # These follow the first `calls` in `calls = calls + 1` or `calls[key] = calls[key] + 1`, and in the form with `get`.
 _SUM = re.compile("(?:[VKG]A*b)?[VK][+]")
 _SUM_OF_GET = re.compile("(?:[VKG]A*)+C+[VK][+]")
-_NULL_COMES_FIRST = sys.version_info < (3, 13)  # A call pushes a NULL before or after the object that it calls.
 
 
 class Usage:
@@ -151,7 +150,7 @@ def _note_load(variables: Usage, letters: str, operands: list[object], start: in
         variables.part(*tally).is_tally = True
         if letters[place] == "m":  # In a class of the program, this is an ordinary method.
             variables.part(*path, str(operands[place]))
-    elif letters[start - 1 if _NULL_COMES_FIRST else place] == "N":
+    elif letters[place] == "N":  # A call pushes a NULL after the object that it calls.
         variables.part(*path).is_called = True
     elif not _feeds_itself(path, letters, operands, place):
         variables.part(*path).is_read = True
@@ -207,7 +206,7 @@ def _instructions(code: CodeType) -> Iterator[tuple[str, object]]:
         name, operand = instruction.opname, instruction.argval
         if name in _SKIPPED:
             continue
-        if "FAST" in name and isinstance(operand, tuple):  # Since Python 3.13, one instruction may stand for two.
+        if "FAST" in name and isinstance(operand, tuple):  # One instruction may stand for two.
             for half, variable in zip(re.findall("LOAD|STORE", name), operand, strict=True):
                 yield "V" if half == "LOAD" else "?", variable
         elif name == "LOAD_DEREF" and (span := instruction.positions) in stores and span and span.col_offset:

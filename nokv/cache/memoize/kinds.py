@@ -83,7 +83,7 @@ def kind_of(cls: Any) -> Kind:
 
 
 def _is_compiled(cls: type) -> bool:
-    if cls.__module__ == "typing" and cls.__name__ == "Generic":  # It is compiled since Python 3.12, and has no state.
+    if cls.__module__ == "typing" and cls.__name__ == "Generic":  # It is compiled, but has no state.
         return False
     return bool(cls.__flags__ & _IMMUTABLE_TYPE) or isinstance(vars(cls).get("__new__"), BuiltinFunctionType)
 

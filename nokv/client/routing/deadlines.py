@@ -61,7 +61,7 @@ class Deadlines:
         """Return the time of the event loop. The threads of blocking callers may call this too."""
         if self._is_monotonic or self.calls_begin_off_loop:
             return time.monotonic()
-        clock = asyncio.get_running_loop().time  # Finding the loop costs a system call in Python 3.11.
+        clock = asyncio.get_running_loop().time
         self._is_monotonic = getattr(clock, "__func__", None) is asyncio.BaseEventLoop.time
         return clock()
 

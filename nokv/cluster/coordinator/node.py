@@ -258,7 +258,7 @@ class CoordinatorNode:
         if closed_ns := allocator.closed_for_ns(now):
             wait_ns = min(wait_ns, closed_ns + 1_000_000)  # Wake just after the era's first fence is allowed.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_ns / 1e9):  # not wait_for: in 3.11 it may swallow a cancellation
+            async with asyncio.timeout(wait_ns / 1e9):
                 await self.campaign.wanted.wait()
 
     async def _append_next(self, now: int) -> bool:

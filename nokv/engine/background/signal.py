@@ -10,8 +10,7 @@ __all__ = ["Signal", "Wakeup"]
 class Wakeup:
     """A wake-up call that stays pending until the waiter takes it. Several calls before that count as one.
 
-    This is a lock that is free while a call is pending. A SimpleQueue would not do: in CPython 3.11, its `get` waits
-    forever if the timeout passes while the thread is preempted or runs a signal handler."""
+    This is a lock that is free while a call is pending."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

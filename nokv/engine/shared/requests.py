@@ -177,7 +177,7 @@ class Server:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no thread while the functions of `atexit` run
+        except RuntimeError:  # The process has too many threads, or is ending.
             self._serve(connection)
         else:
             self._serving = [*filter(threading.Thread.is_alive, self._serving), thread]

@@ -139,17 +139,10 @@ def test_on_a_cluster(script):
 
 
 async def test_the_task_that_commits_may_begin_at_once(monkeypatch):
-    """This is what `asyncio.eager_task_factory` does, which Python 3.11 does not have."""
     loop = asyncio.get_running_loop()
 
     def eagerly(work):
-        assert work.send(None) is None  # It runs until it yields to the event loop.
-
-        async def finish():
-            with contextlib.suppress(StopIteration):
-                work.send(None)
-
-        return loop.create_task(finish())
+        return asyncio.eager_task_factory(loop, work)
 
     async def add(_key, _additions, _ttl_ms, _deadline):
         return b"41"

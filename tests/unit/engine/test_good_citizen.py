@@ -121,14 +121,6 @@ def test_new_files_have_the_mode_of_the_existing_ones(tmp_path, mode, umask):
     assert modes(tmp_path / "tables")[0] == {0o644}
 
 
-def test_python_3_13_without_the_gil_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(sys, "version_info", (3, 13, 0))
-    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
-    with pytest.raises(nokv.NotSupported, match="GIL"):
-        nokv.open(tmp_path / "db")
-    assert not os.listdir(tmp_path)
-
-
 @pytest.mark.parametrize("idle", [False, True])
 def test_the_space_of_a_deleted_range_comes_back(tmp_path, monkeypatch, idle):
     def size():

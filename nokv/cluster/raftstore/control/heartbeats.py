@@ -106,7 +106,7 @@ class Heartbeats:
         while True:
             self._soon.clear()
             try:
-                async with asyncio.timeout(CONTROL_TIMEOUT_S):  # not wait_for: in 3.11 it may swallow a cancellation
+                async with asyncio.timeout(CONTROL_TIMEOUT_S):
                     await self._send()
                 self._answered()
             except MemberRefused as error:
