@@ -33,7 +33,7 @@ from bench.harness.instructions import InstructionClock, counting
 from bench.harness.redis_servers import Gateway
 
 Figures = dict[str, float]
-Workloads = Generator[Callable[[], Figures], None, None]
+Workloads = Generator[Callable[[], Figures]]
 
 STEADY_RECORDS = 300_000
 TURN_S = 0.15

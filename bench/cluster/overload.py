@@ -70,7 +70,7 @@ def make_calls(
             await (db.put(key(random.randrange(KEYS)), VALUES[work]) if work in VALUES else operate(db, "txn2"))
         except nokv.Indeterminate:
             outcome = "Indeterminate"
-        except (nokv.Unavailable, nokv.RetryError):
+        except nokv.Unavailable, nokv.RetryError:
             outcome = "refused"
         calls.append(Call(due, started, time.monotonic(), outcome))
 

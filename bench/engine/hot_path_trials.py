@@ -249,10 +249,10 @@ def unescape_key(encoded: bytes) -> tuple[bytes, int]:
 def key_trial(codec: KeyCodec, pairs: Pairs, *, decoding: bool) -> Trial:
     encode, decode = codec
     keys, stamps = [key for key, _ in pairs], [(1 << 58) + at for at in range(len(pairs))]
-    encoded = list(map(encode, keys, stamps))
+    encoded = list(map(encode, keys, stamps, strict=True))
     if decoding:
         return each(lambda: map(decode, encoded), list(zip(keys, stamps, strict=True)))
-    return each(lambda: map(encode, keys, stamps), encoded)
+    return each(lambda: map(encode, keys, stamps, strict=True), encoded)
 
 
 # -- batches of Raft entries ------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.scopes import Scope
@@ -35,7 +35,6 @@ from nokv.errors import Conflict
 
 __all__ = ["AsyncDB"]
 
-T = TypeVar("T")
 
 INLINE_RANGES_MAX = 256  # a thread looks into the conflict of a transaction that has read more
 
@@ -89,7 +88,7 @@ class AsyncDB(Reads, Writes):
         """Begin an optimistic, serializable transaction over all families. See `DB.transaction`."""
         return AsyncTransaction(self._host, self._target.transaction(sync=sync, isolation=isolation))
 
-    async def run(
+    async def run[T](
         self,
         function: Callable[[AsyncTransaction], Awaitable[T]],
         *,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextvars import copy_context
 from itertools import chain
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv._ext.db.inline import DEFERRED
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
     from nokv.api.typed_method import AsyncTypedMethod
 
 __all__ = ["AsyncFamily", "AsyncSnapshot", "AsyncSnapshotFamily", "Pairs", "Reads", "Writes", "on_thread"]
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class Reads:
@@ -69,7 +66,7 @@ class Reads:
     @overload
     async def get(self, key: Buffer) -> bytes | None: ...
     @overload
-    async def get(self, key: Buffer, default: D) -> bytes | D: ...
+    async def get[D](self, key: Buffer, default: D) -> bytes | D: ...
     async def get(self, key: Buffer, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         found = self._host.try_get(self._target, key, default)
@@ -358,7 +355,7 @@ class Writes:
     @overload
     async def pop(self, key: bytes, *, sync: bool | None = None) -> bytes: ...
     @overload
-    async def pop(self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
+    async def pop[T](self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
     async def pop(self, key: bytes, default: Any = MISSING, *, sync: bool | None = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         found = self._host.try_write(self._target.pop, (key,), key, default, sync=sync)
@@ -495,6 +492,6 @@ class AsyncSnapshot(Reads):
         await self.close()
 
 
-async def on_thread(handle: Writes, function: Callable[[Any], T]) -> T:
+async def on_thread[T](handle: Writes, function: Callable[[Any], T]) -> T:
     """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch."""
     return await handle._host.write_once(None, function, handle._target)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.db.inline import ChunkedScan
 from nokv._ext.read.iterator import Iterator
@@ -25,7 +25,6 @@ from nokv.errors import NoKVError, UsageError
 
 __all__ = ["AsyncIterator", "AsyncScan"]
 
-T = TypeVar("T")
 _Entry = tuple[tuple[bytes, bytes], int | None]
 """An item and its expiry time."""
 
@@ -38,7 +37,7 @@ AHEAD_BYTES = 256 << 10
 """An iterator stops reading ahead at this size."""
 
 
-class AsyncScan(ChunkedScan, Generic[T]):
+class AsyncScan[T](ChunkedScan):
     """The result of `scan`. Use it with `async for`, from one task at a time."""
 
     _host: Host

@@ -33,7 +33,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from types import CoroutineType
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from nokv._ext.base.scopes import Held, current_rank
 from nokv._ext.db.inline import InlineCalls
@@ -44,8 +44,6 @@ from nokv.errors import Closed, UsageError
 
 __all__ = ["Feed", "Host", "outcome", "threaded"]
 
-T = TypeVar("T")
-P = ParamSpec("P")
 Key = object
 """The only key that a call concerns, in any family, or None if it may concern several."""
 
@@ -81,7 +79,9 @@ class Host(InlineCalls):
         loop = asyncio.get_running_loop()
         return self._queues.get(loop) or self._queues.setdefault(loop, KeyQueues())
 
-    def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit[**P, T](
+        self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
         """Hand a call to the pool, with the caller's context. Raises Closed once `close` has begun."""
         if self.closing is not None:
             raise Closed("the database is closed", hint="open it again with nokv.aio.open")
@@ -100,17 +100,17 @@ class Host(InlineCalls):
         self.preceding.add(future)
         future.add_done_callback(self.preceding.discard)
 
-    async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a call that neither changes nor reads the current data on a thread, and return its result."""
         return await asyncio.wrap_future(self.submit(function, *args, **kwargs))
 
-    async def read(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def read[**P, T](self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `call`, but after the cancelled writes that may change `key`."""
         if self.cancelled_writes:
             await self.after_cancelled_writes(key)
         return await self.call(function, *args, **kwargs)
 
-    async def write(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def write[**P, T](self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `write_once`, but give the thread back and repeat the call for as long as a claim holds it back."""
         is_repeatable = self.threads > 1 or self._has_priority()
         for argument in args:
@@ -129,11 +129,13 @@ class Host(InlineCalls):
             finally:
                 self._held -= 1
 
-    async def write_once(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def write_once[**P, T](self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `call`, but after all cancelled writes. If this one is cancelled too, later calls wait for it."""
         return await self._write(key, 0, function, *args, **kwargs)
 
-    async def _write(self, key: Key, rank: int, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _write[**P, T](
+        self, key: Key, rank: int, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Make the call once. Unless `rank` is 0, it raises Held instead of waiting for a claim.
 
         A cancellation stops the first argument if that is an iterator or a `Feed`."""
@@ -223,7 +225,7 @@ class Feed:
             raise asyncio.CancelledError
 
 
-def threaded(
+def threaded[**P, T](
     method: Callable[Concatenate[Any, P], T], *, writes: bool = False
 ) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
     """Derive a coroutine method from a blocking one, with its signature and docstring.
@@ -245,7 +247,7 @@ def threaded(
     return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
 
 
-async def outcome(future: concurrent.futures.Future[T]) -> T:
+async def outcome[T](future: concurrent.futures.Future[T]) -> T:
     """Wait for the result of `future`. If the waiting task is cancelled, the call behind `future` continues."""
     waited = asyncio.wrap_future(future)
     waited.add_done_callback(_take_exception)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncScan
@@ -23,9 +23,6 @@ if TYPE_CHECKING:
     from nokv.api.typed_method import TransactionTypedMethod
 
 __all__ = ["AsyncTransaction"]
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class AsyncTransaction:
@@ -87,7 +84,7 @@ class AsyncTransaction:
     @overload
     async def get(self, key: Buffer, default: None = None, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    async def get(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def get[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`.
 
@@ -217,7 +214,7 @@ class AsyncTransaction:
     @overload
     async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
     @overload
-    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         return await self._calls.change(

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from nokv._ext.base.batch import FamilyRef
 from nokv._ext.base.budget import WouldWait
@@ -17,7 +17,6 @@ from nokv.api.types import FamilyLike
 
 __all__ = ["TransactionCalls", "TransactionScan"]
 
-T = TypeVar("T")
 
 SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
 _NO_LOCK = nullcontext()
@@ -35,7 +34,7 @@ class TransactionCalls:
         self._changing = threading.RLock()  # A change on a thread takes this, and then the mutex.
         self._changed_keys: dict[bytes | None, int] = {}  # the number of such changes by key; None stands for any key
 
-    def locked(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def locked[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a function while no other call of the transaction runs."""
         with self._mutex:
             return function(*args, **kwargs)
@@ -49,7 +48,7 @@ class TransactionCalls:
         finally:
             self._mutex.release()
 
-    async def change(
+    async def change[T](
         self, family: FamilyLike, key: object, function: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> T:
         """Make a call that reads and then writes `key`. Unless that is bytes, the call may change any key."""

@@ -7,7 +7,7 @@ the blocking view, inline or on one thread, so that no other task can come in be
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncScan
@@ -24,9 +24,6 @@ if TYPE_CHECKING:
 
 __all__ = ["DirectoryTransactionTyped", "DirectoryTyped", "blocking_family"]
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 
 def blocking_family(family: Any) -> FamilyLike:
     """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.
@@ -35,7 +32,7 @@ def blocking_family(family: Any) -> FamilyLike:
     return cast(FamilyLike, getattr(family, "_family", family))
 
 
-class DirectoryTyped(AsyncTyped[K, V]):
+class DirectoryTyped[K, V](AsyncTyped[K, V]):
     """A view of a directory, a family or a snapshot.
 
     `put_stream` is a `put_many` that reads its pairs on the event loop's thread. A snapshot has none."""
@@ -60,7 +57,8 @@ class DirectoryTyped(AsyncTyped[K, V]):
         stored = self._codec.key_bytes(key)
         found = self._host.try_write(self._blocking.pop, (stored,), key, default)
         if found is DEFERRED:
-            found = await self._host.write(stored, self._blocking.pop, key, default)
+            # mypy matches a ParamSpec only with the first overload of `pop`.
+            found = await self._host.write(stored, self._blocking.pop, key, default)  # type: ignore[call-arg]
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -109,7 +107,7 @@ class _CheckedScan:
         return self._scan._next_chunk()
 
 
-class DirectoryTransactionTyped(TransactionTyped[K, V]):
+class DirectoryTransactionTyped[K, V](TransactionTyped[K, V]):
     """A view of a transaction or a batch."""
 
     def __init__(self, raw: Any, key: Any, value: Any, *, blocking: Typed[K, V], calls: TransactionCalls) -> None:

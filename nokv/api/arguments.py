@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable
 from operator import index
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.api.numeric import python_scalar
 from nokv.api.types import Buffer, BytesLike, Isolation, Range
@@ -38,7 +38,6 @@ __all__ = [
     "wrong_version",
 ]
 
-T = TypeVar("T")
 
 VERSION_MAX = (1 << 63) - 1
 IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
@@ -89,7 +88,7 @@ def copied_pair(pair: Any) -> Any:
     """Return a key and its value as `copied` does. A malformed pair is returned as it is."""
     try:
         key, value = pair
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return pair
     if type(key) is bytes and type(value) is bytes:
         return key, value
@@ -151,7 +150,7 @@ def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse
     return (first if last is None else min(first, last)), last
 
 
-def several(keys: Iterable[T]) -> Iterable[T]:
+def several[T](keys: Iterable[T]) -> Iterable[T]:
     """Return `keys` unchanged. Raise UsageError for a single text, whose characters would be taken for keys."""
     if isinstance(keys, (str, bytes, bytearray)):
         raise UsageError(f"{keys!r:.100} is one key, not a list of keys", hint="pass [key]")

@@ -8,7 +8,7 @@ directory are subclasses of these two, in `nokv/aio/typed.py`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, overload
 
 from nokv.api.arguments import copied
 from nokv.api.changes import AsyncTypedWatcher
@@ -31,10 +31,6 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncTyped", "ClusterTransactionTyped", "TransactionTyped"]
 
-K = TypeVar("K")
-V = TypeVar("V")
-D = TypeVar("D")
-T = TypeVar("T")
 
 Step = Callable[[Any, Any], Awaitable[Any]]
 """A function of a transaction and a family."""
@@ -47,7 +43,7 @@ class _CollectsWrites(Protocol):
     def put(self) -> object: ...
 
 
-class _AsyncView(View[K, V]):
+class _AsyncView[K, V](View[K, V]):
     """The methods that are awaited in a transaction too."""
 
     async def __aiter__(self) -> AsyncIterator[K]:
@@ -62,7 +58,7 @@ class _AsyncView(View[K, V]):
     @overload
     async def pop(self, key: K) -> V: ...
     @overload
-    async def pop(self, key: K, default: V | D) -> V | D: ...
+    async def pop[D](self, key: K, default: V | D) -> V | D: ...
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
         stored = self._codec.key_bytes(key)
@@ -144,7 +140,7 @@ class _AsyncView(View[K, V]):
     @overload
     async def get(self, key: K) -> V | None: ...
     @overload
-    async def get(self, key: K, default: V | D) -> V | D: ...
+    async def get[D](self, key: K, default: V | D) -> V | D: ...
     async def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         stored = self._codec.key_bytes(key)
@@ -237,7 +233,7 @@ class _AsyncView(View[K, V]):
         return found
 
 
-class AsyncTyped(_AsyncView[K, V]):
+class AsyncTyped[K, V](_AsyncView[K, V]):
     """The asyncio form of `Typed`, for a store, a family or a snapshot."""
 
     def __init__(self, raw: Any, key: Any, value: Any, *, atomically: Callable[[Step], Awaitable[Any]] | None) -> None:
@@ -349,7 +345,7 @@ class AsyncTyped(_AsyncView[K, V]):
         await self.raw.delete_many(self._keys(keys), **options)
 
 
-class TransactionTyped(_AsyncView[K, V]):
+class TransactionTyped[K, V](_AsyncView[K, V]):
     """A typed view of an asyncio transaction. Its writes are collected at once, and need not be awaited."""
 
     def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
@@ -405,7 +401,7 @@ class TransactionTyped(_AsyncView[K, V]):
         return DONE
 
 
-class ClusterTransactionTyped(TransactionTyped[K, V]):
+class ClusterTransactionTyped[K, V](TransactionTyped[K, V]):
     """A view of a transaction or a batch of a cluster, which several tasks may share.
 
     The ranges that it deletes are checked against the keys of `reader`, which by default is the transaction."""
@@ -436,11 +432,11 @@ class _Checked(Done):
     def __init__(self, check: ZoneCheck) -> None:
         self._check = check
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return self._check.run_async().__await__()
 
 
-class DecodedScan(AsyncIterator[T]):
+class DecodedScan[T](AsyncIterator[T]):
     """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation."""
 
     def __init__(self, scan: Any, decode: Callable[[Any], T], check: ZoneCheck | None = None) -> None:
@@ -478,5 +474,5 @@ class DecodedScan(AsyncIterator[T]):
         await self.close()
 
 
-class TypedScan(DecodedScan[tuple[K, V]]):
+class TypedScan[K, V](DecodedScan[tuple[K, V]]):
     """The scan of a view, which yields pairs by default."""

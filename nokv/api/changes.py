@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from nokv.api.types import Timeout
 
 __all__ = ["AsyncTypedWatcher", "Change", "ChangeCodec", "TypedChange", "TypedWatcher"]
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @dataclass(slots=True)
@@ -34,7 +31,7 @@ class Change:
 
 
 @dataclass(slots=True)
-class TypedChange(Generic[K, V]):
+class TypedChange[K, V]:
     """A `Change` with the types of a view. `raw` is the change in bytes.
 
     A bound of a range delete stays bytes if it is not a whole key, as after `clear` or a delete by a prefix. `covers`
@@ -54,7 +51,7 @@ class TypedChange(Generic[K, V]):
 
 
 @dataclass(slots=True, frozen=True)
-class ChangeCodec(Generic[K, V]):
+class ChangeCodec[K, V]:
     """The functions of a view that its watchers need. `value_at` takes the stored key, which its errors name."""
 
     key_bytes: Callable[[K], bytes]
@@ -62,7 +59,7 @@ class ChangeCodec(Generic[K, V]):
     value_at: Callable[[bytes, bytes], V]
 
 
-class _Decoding(Generic[K, V]):
+class _Decoding[K, V]:
     """A watcher of bytes, `raw`, with the codecs of a view."""
 
     def __init__(self, raw: Any, codec: ChangeCodec[K, V]) -> None:
@@ -100,7 +97,7 @@ class _Decoding(Generic[K, V]):
             return data
 
 
-class TypedWatcher(_Decoding[K, V]):
+class TypedWatcher[K, V](_Decoding[K, V]):
     """A blocking iterator of `TypedChange`. One thread reads it, and any thread may close it.
 
     A change that cannot be decoded raises Corruption, and the next call continues after it."""
@@ -123,7 +120,7 @@ class TypedWatcher(_Decoding[K, V]):
         self.close()
 
 
-class AsyncTypedWatcher(_Decoding[K, V]):
+class AsyncTypedWatcher[K, V](_Decoding[K, V]):
     """An asynchronous iterator of `TypedChange`. A cancelled wait loses no change. `async with` closes it."""
 
     def __init__(self, raw: Any, codec: ChangeCodec[K, V], check: Callable[[], Awaitable[None]] | None = None) -> None:

@@ -5,7 +5,7 @@ A store's own `pop`, `popitem`, `setdefault`, `increment` and `touch` run those 
 
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar, cast, overload
+from typing import Any, NamedTuple, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
 from nokv.api.numeric import addition
@@ -29,8 +29,6 @@ __all__ = [
     "update_pairs",
 ]
 
-T = TypeVar("T")
-D = TypeVar("D")
 
 COUNTED_AT_ONCE = 4096
 """`count` fetches this many keys at a time."""
@@ -61,7 +59,7 @@ class TransactionMethods:
     @overload
     def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
     @overload
-    def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    def pop[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         value = self.get(key, family=family)
@@ -129,7 +127,7 @@ class TransactionMethods:
 
     def keys(self: Any) -> Iterator[bytes]:
         """Iterate over the keys. Without this method, `dict(txn)` would take each key for a pair."""
-        return iter(self.scan(values=False))
+        return cast("Iterator[bytes]", iter(self.scan(values=False)))
 
     __iter__ = keys
 
@@ -143,7 +141,7 @@ def count_rows(scan: Any) -> int:
     return total
 
 
-def run_transaction(begin: Callable[[], Any], function: Callable[[Any], T], lost: Callable[[Conflict], None]) -> T:
+def run_transaction[T](begin: Callable[[], Any], function: Callable[[Any], T], lost: Callable[[Conflict], None]) -> T:
     """Call `function` with a transaction from `begin`, and commit. After a Conflict, try again unless `lost` raises."""
     while True:
         with begin() as transaction:
@@ -208,7 +206,7 @@ class AsyncTransactionMethods:
     @overload
     async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
     @overload
-    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         key = copied(key)
@@ -280,7 +278,7 @@ async def count_async_rows(scan: Any) -> int:
     return total
 
 
-async def run_async_transaction(
+async def run_async_transaction[T](
     begin: Callable[[], Any], function: Callable[[Any], Awaitable[T]], lost: Callable[[Conflict], Awaitable[object]]
 ) -> T:
     """Like `run_transaction`, for asyncio."""
@@ -335,7 +333,7 @@ def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
 class Done:
     """The result of a call that has finished already. Unlike a coroutine, it may be awaited or not."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
 

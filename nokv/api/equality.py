@@ -74,7 +74,7 @@ def _equal(given: Any, found: Any) -> bool:
     """Return `given == found`, or False if that comparison has no answer."""
     try:
         return bool(given == found)
-    except (ArithmeticError, ValueError, TypeError, RuntimeError):  # a signalling NaN, or arrays and tensors
+    except ArithmeticError, ValueError, TypeError, RuntimeError:  # a signalling NaN, or arrays and tensors
         return False
 
 

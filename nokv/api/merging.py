@@ -20,11 +20,10 @@ from collections import deque
 from collections.abc import Iterator, KeysView
 from threading import get_ident
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, cast
 
 __all__ = ["CopyableKeys", "copies", "drop_copy", "pair_for_copy"]
 
-K = TypeVar("K")
 
 _CallSite = tuple[FrameType, int] | None
 """A running function and the offset of its current instruction, or None if only compiled code runs in the thread."""
@@ -42,7 +41,7 @@ copies: dict[int, _Copy] = {}
 """The copy in progress of each thread that has one. Writers check that it is not empty, which saves them a call."""
 
 
-class CopyableKeys(KeysView[K]):
+class CopyableKeys[K](KeysView[K]):
     """The keys of a mapping whose `scan()` yields its pairs. Create it directly in the mapping's `keys` method."""
 
     __slots__ = ("_call_site",)
@@ -54,7 +53,7 @@ class CopyableKeys(KeysView[K]):
 
     def __iter__(self) -> Iterator[K]:
         if _caller_of(sys._getframe()) != self._call_site:
-            return iter(self._mapping)
+            return cast("Iterator[K]", iter(self._mapping))
         return _KeysForCompiledCode(self._mapping, self._call_site)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, overload, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, Self, overload, runtime_checkable
 
 from nokv.api.types import FamilyLike, Pairs, Timeout, Ttl
 
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from nokv.api.changes import Change
     from nokv.api.typed_method import AsyncTypedMethod, TransactionTypedMethod, TypedMethod
 
-D = TypeVar("D")
-T = TypeVar("T")
 
 Key = bytes
 Value = bytes
@@ -95,7 +93,7 @@ class Reader(Protocol):
     @overload
     def get(self, key: Key, /) -> Value | None: ...
     @overload
-    def get(self, key: Key, default: D, /) -> Value | D:
+    def get[D](self, key: Key, default: D, /) -> Value | D:
         """Return the value of `key`, or `default` if it is missing."""
 
     def get_many(self, keys: Iterable[Key], /) -> list[Value | None]:
@@ -170,7 +168,7 @@ class Keyspace(Reader, Protocol):
     @overload
     def pop(self, key: Key, /) -> Value: ...
     @overload
-    def pop(self, key: Key, default: D, /) -> Value | D:
+    def pop[D](self, key: Key, default: D, /) -> Value | D:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
 
     def popitem(self) -> tuple[Key, Value]:
@@ -237,7 +235,7 @@ class Transaction(Reader, Protocol):
     @overload
     def pop(self, key: Key, /) -> Value: ...
     @overload
-    def pop(self, key: Key, default: D, /) -> Value | D:
+    def pop[D](self, key: Key, default: D, /) -> Value | D:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
 
     def popitem(self) -> tuple[Key, Value]:
@@ -279,7 +277,7 @@ class Store(Keyspace, Protocol):
     def transaction(self, *, sync: bool | None = None) -> AbstractContextManager[Transaction]:
         """Begin a transaction. A `with` block commits it, or rolls it back if the block raises."""
 
-    def run(self, function: Callable[[Transaction], T], /, *, attempts_max: int = 1000) -> T:
+    def run[T](self, function: Callable[[Transaction], T], /, *, attempts_max: int = 1000) -> T:
         """Call `function` in a transaction and commit, again after each Conflict. Return its result."""
 
     def write_batch(self) -> AbstractContextManager[Batch]:
@@ -303,7 +301,7 @@ class AsyncReader(Protocol):
     @overload
     async def get(self, key: Key, /) -> Value | None: ...
     @overload
-    async def get(self, key: Key, default: D, /) -> Value | D: ...
+    async def get[D](self, key: Key, default: D, /) -> Value | D: ...
 
     async def get_many(self, keys: Iterable[Key], /) -> list[Value | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
@@ -380,7 +378,7 @@ class AsyncKeyspace(AsyncReader, Protocol):
     @overload
     async def pop(self, key: Key, /) -> Value: ...
     @overload
-    async def pop(self, key: Key, default: D, /) -> Value | D: ...
+    async def pop[D](self, key: Key, default: D, /) -> Value | D: ...
 
     async def popitem(self) -> tuple[Key, Value]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
@@ -442,7 +440,7 @@ class AsyncTransaction(AsyncReader, Protocol):
     @overload
     async def pop(self, key: Key, /) -> Value: ...
     @overload
-    async def pop(self, key: Key, default: D, /) -> Value | D: ...
+    async def pop[D](self, key: Key, default: D, /) -> Value | D: ...
 
     async def popitem(self) -> tuple[Key, Value]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
@@ -486,7 +484,7 @@ class AsyncStore(AsyncKeyspace, Protocol):
     def transaction(self, *, sync: bool | None = None) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Begin a transaction. A `with` block commits it, or rolls it back if the block raises."""
 
-    async def run(self, function: Callable[[AsyncTransaction], Awaitable[T]], /, *, attempts_max: int = 1000) -> T:
+    async def run[T](self, function: Callable[[AsyncTransaction], Awaitable[T]], /, *, attempts_max: int = 1000) -> T:
         """Call `function` in a transaction and commit, again after each Conflict. Return its result."""
 
     def write_batch(self) -> AbstractAsyncContextManager[Batch]:

@@ -52,7 +52,7 @@ class Refusals:
     def _key_text(self, key: bytes) -> str:
         try:
             return f"{self._decode_key(key)!r:.200}"
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return repr(key[:200])
 
 

@@ -18,7 +18,7 @@ import itertools
 import weakref
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 
 from nokv._ext.typed.rows import RowCodec
 from nokv._ext.typed.scans import WrappedScan
@@ -46,9 +46,6 @@ if TYPE_CHECKING:
 
 __all__ = ["FamilyWithin", "Leading", "Range", "Typed", "View", "is_batch", "updated_pairs"]
 
-K = TypeVar("K")
-V = TypeVar("V")
-D = TypeVar("D")
 
 Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
@@ -88,7 +85,7 @@ _codecs_in_use: weakref.WeakValueDictionary[tuple[int, int], _Codecs] = weakref.
 """By the ids of the two types, which each entry keeps alive. A view in a transaction thus finds those of its origin."""
 
 
-class View(Generic[K, V]):
+class View[K, V]:
     """A handle with the codecs of its keys and values. `raw` is the handle itself."""
 
     def __init__(self, raw: Any, key: Any, value: Any) -> None:
@@ -247,7 +244,7 @@ def _restored(raw: Any, *kinds: Any) -> Typed[Any, Any]:
     return cast("Typed[Any, Any]", raw.typed(key=key, value=value))
 
 
-class _Items(ItemsView[K, V]):
+class _Items[K, V](ItemsView[K, V]):
     __slots__ = ("_has_item",)
     _mapping: Typed[K, V]
 
@@ -265,7 +262,7 @@ class _Items(ItemsView[K, V]):
         return self._has_item(key, value)
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     __slots__ = ()
     _mapping: Typed[Any, V]
 
@@ -273,7 +270,7 @@ class _Values(ValuesView[V]):
         return (value for _, value in self._mapping.scan())
 
 
-class Typed(View[K, V], MutableMapping[K, V]):
+class Typed[K, V](View[K, V], MutableMapping[K, V]):
     """A database, family, snapshot or transaction with keys of K and values of V. `raw` is the handle itself.
 
     The `prefix`, `start` and `end` of a range may be the first parts of a composite key, such as `("ada",)`. Further
@@ -414,7 +411,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
     @overload
     def pop(self, key: K) -> V: ...
     @overload
-    def pop(self, key: K, default: V | D) -> V | D: ...
+    def pop[D](self, key: K, default: V | D) -> V | D: ...
     def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
         stored = self._codec.key_bytes(key)
@@ -457,7 +454,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
         return self._atomically(keep)
 
-    def _atomically(self, step: Callable[..., D]) -> D:
+    def _atomically[D](self, step: Callable[..., D]) -> D:
         """Call `step(transaction, family=...)` in a new transaction, or in the one that `raw` is."""
         if self._run_atomically is None:
             return step(self.raw)
@@ -493,7 +490,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
     @overload
     def get(self, key: K) -> V | None: ...
     @overload
-    def get(self, key: K, default: V | D) -> V | D: ...
+    def get[D](self, key: K, default: V | D) -> V | D: ...
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         stored = self._codec.key_bytes(key)

@@ -10,15 +10,13 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nokv.env.clock import SystemClock
 from nokv.env.ports import Clock
 
 __all__ = ["Ports", "has_ended", "in_background", "in_parallel", "result_of"]
 
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
 
 SIGNAL_CHECK_S = 0.2
 # `in_parallel` starts no further item while this many, or more than this many bytes of them, are under way.
@@ -26,9 +24,9 @@ PARALLEL_MAX = 16
 PARALLEL_BYTES_MAX = 32 << 20
 
 
-def in_background(work: Callable[[], _T]) -> Future[_T]:
+def in_background[T](work: Callable[[], T]) -> Future[T]:
     """Start `work`. Unlike a thread pool's, its thread does not keep the process from exiting."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
@@ -43,7 +41,7 @@ def in_background(work: Callable[[], _T]) -> Future[_T]:
 class Start(Protocol):
     """Begins work that may block, and returns its future. The work runs once: on another thread, later, or at once."""
 
-    def __call__(self, work: Callable[[], _T], /) -> Future[_T]: ...
+    def __call__[T](self, work: Callable[[], T], /) -> Future[T]: ...
 
 
 @dataclass(slots=True, frozen=True)
@@ -60,7 +58,7 @@ class Ports:
         return self.clock.monotonic_ns() / 1e9
 
 
-def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
+def has_ended[T](future: Future[T], timeout_s: float = math.inf) -> bool:
     """Wait for the work, and return False if it has not ended within `timeout_s`.
 
     The wait is cut into slices, because a signal does not wake it if another thread has received the signal, or if the
@@ -72,21 +70,21 @@ def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
     return future.done()
 
 
-def result_of(future: Future[_T]) -> _T:
+def result_of[T](future: Future[T]) -> T:
     """Like `future.result()`, but a signal can always end the wait."""
     has_ended(future)
     return future.result()
 
 
-def in_parallel(
-    work: Callable[[_Item], _T], items: Iterable[_Item], size: Callable[[_Item], int] = lambda _item: 0
-) -> Iterator[_T]:
+def in_parallel[Item, T](
+    work: Callable[[Item], T], items: Iterable[Item], size: Callable[[Item], int] = lambda _item: 0
+) -> Iterator[T]:
     """Yield the result for each item, in order, while the next ones are under way. This hides a bucket's latency.
 
     `size` returns the number of bytes that an item counts towards PARALLEL_BYTES_MAX."""
-    running: deque[tuple[Future[_T], int]] = deque()  # each with the size of its item
+    running: deque[tuple[Future[T], int]] = deque()  # each with the size of its item
 
-    def oldest_result() -> _T:
+    def oldest_result() -> T:
         future, _ = running.popleft()
         return result_of(future)
 

@@ -259,7 +259,7 @@ def read_tip(storage: Storage, newest: Backup, bases: Sequence[Backup]) -> Tip:
         if not chain.links:
             return tip._replace(is_damaged=chain.base in bases)
         changes = _last_changes(storage, chain)
-    except (Corruption, Archived):
+    except Corruption, Archived:
         return tip_of(newest)._replace(is_damaged=True)
 
     # The first entry has the time of the chain's last write. Release 0.9.0 has left it out.

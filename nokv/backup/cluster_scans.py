@@ -48,7 +48,7 @@ def divide(family: str, space: Keyspace, region_starts: Iterable[bytes]) -> list
     return [KeyRange(family, low, high) for low, high in pairwise([None, *cuts, None])]
 
 
-async def read_ahead(store: AsyncClusterRows, ranges: Iterable[KeyRange]) -> AsyncGenerator[Page, None]:
+async def read_ahead(store: AsyncClusterRows, ranges: Iterable[KeyRange]) -> AsyncGenerator[Page]:
     """Yield the pages of all ranges in order."""
     waiting = deque(ranges)
     scans: deque[_Scan] = deque()

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from nokv.backup.aws import Settings, s3_settings
@@ -23,7 +23,6 @@ from nokv.errors import Corruption, Forked, NoKVError, NotAllowed, NotFound, Not
 
 __all__ = ["ObjectStorage", "parse_url"]
 
-_T = TypeVar("_T")
 
 URL_OPTIONS = {"s3": ("endpoint", "region", "profile"), "gs": (), "az": ("endpoint", "account_name")}
 TIMEOUTS_S = (20.0, 60.0, 300.0)  # a request that times out is repeated with the next one, because the link may be slow
@@ -204,12 +203,12 @@ class ObjectStorage:
                 raise UsageError(f"{self.name}: {_reason(str(error))}") from None
         return self._stores[timeout_s]
 
-    def _call(self, path: str, request: Callable[[Any], _T], size: int = 0) -> _T:
+    def _call[T](self, path: str, request: Callable[[Any], T], size: int = 0) -> T:
         """Send a request until it is answered. It runs in another thread, because obstore ignores signals.
 
         `request` gets the client, and `size` is the number of bytes that it transfers."""
 
-        def send(store: Any) -> _T:
+        def send(store: Any) -> T:
             if self._settings.credentials is not None:
                 self._settings.credentials()  # obstore would turn the error of a failed login into one of its own.
             return request(store)

@@ -286,7 +286,7 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
             os.kill(owner["pid"], 0)  # Signal 0 only tests whether the process exists.
     except ProcessLookupError:
         return True
-    except (OSError, KeyError, TypeError, OverflowError):  # a damaged marker, or another user's process
+    except OSError, KeyError, TypeError, OverflowError:  # a damaged marker, or another user's process
         return False
     return False
 
@@ -295,7 +295,7 @@ def _read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
     """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
     try:
         owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
-    except (OSError, ValueError, Archived, Corruption):
+    except OSError, ValueError, Archived, Corruption:
         return {}
     return owner if isinstance(owner, dict) else {}
 

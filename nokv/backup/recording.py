@@ -409,7 +409,7 @@ class Recording:
         except (Unavailable, RetryError) as error:
             self.problems["reader"] = error
             return None
-        except (Broken, NotSupported):
+        except Broken, NotSupported:
             raise
         except (NoKVError, OSError) as error:
             raise Broken(Ending.FAILED, error) from error

@@ -126,7 +126,7 @@ def holds(storage: Storage, file: BackupFile) -> bool:
     try:
         if not file.etag or storage.etag(file.path) != file.etag:
             deque(read_checked(storage, file), maxlen=0)  # reading it to its end checks it
-    except (FileNotFoundError, Corruption):
+    except FileNotFoundError, Corruption:
         return False
     return True
 

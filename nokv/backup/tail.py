@@ -281,7 +281,7 @@ class DirectoryTail:
         """Raise Broken if the directory has been replaced or promoted."""
         try:
             is_same = os.path.samestat(os.fstat(self._folder), os.stat(f"{self._path}/{WAL_DIRECTORY}"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             is_same = False
         if not is_same:
             raise Broken(Ending.REPLACED)

@@ -43,7 +43,7 @@ def parse_timestamp(text: str) -> int:
             ms = _ms(datetime.fromisoformat(iso))
         else:  # Unlike the parser of `email`, this refuses every word that it does not understand.
             ms = _ms(datetime.strptime(_UTC.sub(" Z", text), "%a, %d %b %Y %H:%M:%S %z"))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         ms = 0  # refused below
     if not 0 < ms < _MS_MAX:
         hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, 2026-03-01T14:30+01:00, or '5m ago'"

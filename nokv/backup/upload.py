@@ -216,7 +216,8 @@ class Upload:
 
         # 2. Store the list. It names the parent's list instead of the inherited files.
         links = () if self._parent_link is None else (self._parent_link,)
-        fields = self._about | {"timestamp" if seen.kind == "cluster" else "sequence": seen.identity.position}
+        position = "timestamp" if seen.kind == "cluster" else "sequence"
+        fields: dict[str, Any] = {**self._about, position: seen.identity.position}
         fields |= {"name": self._name, "private": self._private, "digest": seen.digest, "keys": keys}
         epoch = self._epoch(seen.kind, history.id, cluster_now)
         listed = Backup(self.id, created_ms, seen.kind, (*links, *self._files), epoch=epoch, history=history, **fields)
@@ -316,7 +317,7 @@ class Upload:
     def _is_usable(self, file: BackupFile) -> bool:
         try:
             return holds(self._storage, file)
-        except (OSError, Archived, NotAllowed):  # for example, it is encrypted with a key that has been disabled
+        except OSError, Archived, NotAllowed:  # for example, it is encrypted with a key that has been disabled
             return False
 
     def _add_changes(

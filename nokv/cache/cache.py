@@ -32,7 +32,7 @@ import time
 from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from importlib import import_module
 from time import monotonic
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from nokv._ext.shared.cacheget import CacheCore
 from nokv.api.arguments import several
@@ -61,9 +61,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Cache", "MemoBacking", "atomically", "entries_of", "exclusively", "open_cache", "portable_serializer"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Expire: TypeAlias = "float | timedelta | None"
+type Expire = float | timedelta | None
 
 STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
@@ -350,7 +348,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         for kind in CLEARED_KINDS:
             self._store.run(functools.partial(_delete_prefix, prefix=self._entries.prefix + kind))
 
-    def memoize(
+    def memoize[**P, T](
         self,
         *,
         expire: Expire = None,
@@ -447,7 +445,7 @@ def entries_of(cache: Cache) -> Entries:
     return cache._entries
 
 
-def atomically(cache: Cache, function: Callable[[Cache], T]) -> T:
+def atomically[T](cache: Cache, function: Callable[[Cache], T]) -> T:
     """Call `function` with a view of the cache whose calls form one transaction. It is repeated after a conflict."""
     store = cache._store
 

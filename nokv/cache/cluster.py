@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import nokv
 from nokv.cache.settings import Settings
@@ -20,7 +20,6 @@ from nokv.errors import NoKVError
 
 __all__ = ["ClusterStore"]
 
-T = TypeVar("T")
 
 IDLE_ROUNDS_MAX = 20  # the thread ends after this many rounds without a read
 
@@ -58,7 +57,7 @@ class ClusterStore(Store):
             return True
         return super().recover(db, error, attempt)
 
-    def look(self, operation: Callable[[Any], T], default: T) -> T:
+    def look[T](self, operation: Callable[[Any], T], default: T) -> T:
         """Run an operation that only reads. The thread notes the reads, once the stored settings are known."""
         if self._stored is None:
             return super().look(operation, default)

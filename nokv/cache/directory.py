@@ -19,7 +19,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import nokv
 from nokv.cache.codec import Malformed
@@ -53,7 +53,6 @@ from nokv.errors import (
 
 __all__ = ["FOLDER_MODE", "DirectoryStore"]
 
-T = TypeVar("T")
 
 FOLDER_MODE = 0o700  # of a folder that the cache creates, because it may hold sessions
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
@@ -214,7 +213,7 @@ class DirectoryStore(Store):
             cache_api.set_reserved_timeout(database_of(db), timeout_s)
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def write(self, operation: Callable[[Any], T]) -> T:
+    def write[T](self, operation: Callable[[Any], T]) -> T:
         if self.options.get("durability") != "sync":
             return super().write(operation)
 

@@ -13,7 +13,7 @@ import functools
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from nokv.cache.codec import (
     MISSING,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ROWS_PER_TRANSACTION", "Entries", "Unpacked"]
 
-Unpacked: TypeAlias = tuple[Any, float | None, Any]  # the value, the expiry in Unix seconds, and the tag
+type Unpacked = tuple[Any, float | None, Any]  # the value, the expiry in Unix seconds, and the tag
 
 SHORT_NAME_BYTES = 50_000  # a name of this length fits wherever the cache is
 HASHED = ord("h")  # the first byte of an encoded key that stands for a long one
@@ -91,7 +91,7 @@ class Entries:
         """Decode a value. One that this process cannot restore is a miss, unless the cache has no size limit."""
         try:
             return decode_value(entry, self.serializer)
-        except (Malformed, UnknownClass):
+        except Malformed, UnknownClass:
             if self.store.size_limit is None:
                 raise
             return default
@@ -110,7 +110,7 @@ class Entries:
             encoded = name[self._key_start :]
             try:
                 key = decode_key(long_key(entry) if encoded[0] == HASHED else encoded, self.serializer)
-            except (Malformed, UnknownClass):
+            except Malformed, UnknownClass:
                 if self.store.size_limit is None:
                     raise
             else:

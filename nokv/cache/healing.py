@@ -132,14 +132,14 @@ def _retired(path: str, files: OsFiles) -> Iterator[bool]:
             held = files.hold(path)
             stack.callback(held.let_go)
             folder = Folder(held, path)
-        except (NoKVError, OSError):  # the control page is gone or damaged
+        except NoKVError, OSError:  # the control page is gone or damaged
             time.sleep(NOTICE_S)
         else:
             stack.callback(folder.leave, bool)  # `bool` serves as a callback that does nothing
             retire(folder.page)
             try:
                 check_end(held, path, folder.page)
-            except (Corruption, OSError):
+            except Corruption, OSError:
                 lost_last_writes = True
         yield lost_last_writes
 
@@ -151,7 +151,7 @@ def _repair_copy(old: str, copy: str, files: OsFiles) -> RepairReport | None:
     try:
         _copy_files(old, copy, files)
         report = nokv.repair(copy, single_machine=True)  # the open of the cache has checked the mount
-    except (NoKVError, OSError):
+    except NoKVError, OSError:
         return None
     shutil.rmtree(f"{copy}/lost", ignore_errors=True)
     return report

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 __all__ = ["MARK", "Adapter", "FamilyKeys", "database_of", "key_prefix"]
 
-T = TypeVar("T")
 
 MARK = b"\xffcache\xc1\x02"  # it is not UTF-8, and its last byte is the version of the layout
 KEY_METHODS = ("get", "get_many", "scan", "count", "put", "put_many", "delete", "delete_range")
@@ -34,7 +33,7 @@ class Adapter:
         """Return the same keys as a transaction sees them."""
         raise NotImplementedError
 
-    def run(self, operation: Callable[[Any], T], **options: Any) -> T:
+    def run[T](self, operation: Callable[[Any], T], **options: Any) -> T:
         answer: T = self.handle.run(lambda txn: operation(self.within(txn)), **options)
         return answer
 

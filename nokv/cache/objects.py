@@ -312,7 +312,7 @@ def _slots(kind: Any) -> frozenset[str]:
     return names - {"__dict__", "__weakref__"}
 
 
-def _record_codec(kind: type) -> "Functions":
+def _record_codec(kind: type) -> Functions:
     from nokv.api.records import record_codec
 
     return cast("Functions", record_codec(kind, exact=True))

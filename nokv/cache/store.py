@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import nokv
 from nokv._ext.shared.cacheget import StoreCore
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Batch", "Store", "log", "scan"]
 
-T = TypeVar("T")
 
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
 # The interval at which a process fetches the settings and the access time. It is long, because each fetch makes a
@@ -139,7 +138,7 @@ class Store(StoreCore):
         return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), default=0)
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def run(self, operation: Callable[[Any], T]) -> T:
+    def run[T](self, operation: Callable[[Any], T]) -> T:
         """Return `operation(db)`. If the database has to be opened or replaced, do that, and call it again."""
         if monotonic() > self.due:
             self.attend()
@@ -149,12 +148,12 @@ class Store(StoreCore):
         except NoKVError as error:
             return self.retry(operation, db, error)
 
-    def write(self, operation: Callable[[Any], T]) -> T:
+    def write[T](self, operation: Callable[[Any], T]) -> T:
         """Return `operation(transaction)`, and commit."""
         self.check_writable()
         return self.run(lambda db: db.run(operation))  # type: ignore[no-any-return]
 
-    def retry(self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
+    def retry[T](self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         """Continue `run` after `operation(db)` has raised `error`."""
         for attempt in range(ATTEMPTS_MAX):
             if not self.recover(db, error, attempt):
@@ -173,7 +172,7 @@ class Store(StoreCore):
             return True
         return False
 
-    def look(self, operation: Callable[[Any], T], default: T) -> T:
+    def look[T](self, operation: Callable[[Any], T], default: T) -> T:
         """Run an operation that only reads. Return `default` if it fails in a cache whose failures are misses."""
         try:
             return self.run(operation)
@@ -347,17 +346,17 @@ class Batch:
         self.check_writable = store.check_writable
         self.lists_expired = store.lists_expired
 
-    def run(self, operation: Callable[[Any], T]) -> T:
+    def run[T](self, operation: Callable[[Any], T]) -> T:
         return operation(self.db)
 
-    def write(self, operation: Callable[[Any], T]) -> T:
+    def write[T](self, operation: Callable[[Any], T]) -> T:
         self.check_writable()
         return operation(self.db)
 
-    def look(self, operation: Callable[[Any], T], default: T) -> T:
+    def look[T](self, operation: Callable[[Any], T], default: T) -> T:
         return operation(self.db)
 
-    def retry(self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
+    def retry[T](self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         raise error
 
     def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:

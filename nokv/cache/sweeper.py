@@ -147,7 +147,7 @@ class _State:
             state.written = int(written)
             state.hand = bytes.fromhex(hand)
             state.cutoff = Cutoff(int(access_time), float(share), _random())
-        except (ValueError, TypeError, OverflowError, RecursionError):
+        except ValueError, TypeError, OverflowError, RecursionError:
             return None
         for number, name in COUNTERS.items():
             setattr(state, name, sizes.pop(number, getattr(state, name)))

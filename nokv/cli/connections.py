@@ -37,7 +37,7 @@ def connection_names() -> list[str]:
     """Return `@NAME` for each connection, for completion. Using a connection reports a mistake in the file."""
     try:
         return [f"@{name}" for name in _read_tables(connections_path()) if name.isprintable()]
-    except (NoKVError, OSError):
+    except NoKVError, OSError:
         return []
 
 

@@ -55,7 +55,7 @@ def completed(hint: str, words: Sequence[str], root: click.Command) -> str:
             own = shlex.split(line)[1:]  # the words of the hint after `nokv`
             command, arguments = parse(own, root)
             kind, target, tls_dir = _target(given)
-        except (ValueError, OSError, ImportError, click.ClickException, NoKVError):
+        except ValueError, OSError, ImportError, click.ClickException, NoKVError:
             return found[0]  # It is a sentence about a command, or the user's target is itself the problem.
         takes = {name: parameter for parameter in command.params for name in parameter.opts}
         missing: list[str] = []

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 import click
 
@@ -20,7 +20,7 @@ PROMPT_VARIABLE = "NOKV_AT_PROMPT"
 """The shell sets this for a command that was typed at its prompt and runs in a child process."""
 
 
-Data: TypeAlias = "Keyspace | Transaction"
+type Data = Keyspace | Transaction
 """An object with keys: a database, a client, a family or an open transaction."""
 
 

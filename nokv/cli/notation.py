@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
@@ -38,13 +38,12 @@ __all__ = [
     "value_word",
 ]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _TYPED = "nokv.cli.typed"
 UUID_TEXT_BYTES_MAX, NUMBER_TEXT_BYTES_MAX = 4, 2
 """A longer word practically never begins the stored form of a UUID, or of a number or a time."""
 
 
-def typed_option(function: _F) -> _F:
+def typed_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--typed/--no-typed`, which the functions of this module obey."""
 
     def remember(ctx: click.Context, _param: click.Parameter, value: bool | None) -> None:

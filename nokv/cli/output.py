@@ -15,7 +15,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 import click
 
@@ -53,12 +53,9 @@ __all__ = [
 SCHEMA_VERSION = 1
 # The control sequences that output may contain: line feeds, tabs and the colours of `theme.paint`.
 _LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")
-_Row = TypeVar("_Row", bound=Mapping[str, object])
-_T = TypeVar("_T")
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
-def output_option(function: _F) -> _F:
+def output_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--output table|json|jsonl` and its shorthand `--json`. The command receives `output`."""
 
     def alias(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -111,7 +108,7 @@ def _encoder(indent: int | None, *, ensure_ascii: bool) -> json.JSONEncoder:
     return json.JSONEncoder(indent=indent, default=_default, ensure_ascii=ensure_ascii)
 
 
-def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) -> None:
+def emit[Row: Mapping[str, object]](kind: str, payload: Row, output: str, human: Callable[[Row], str]) -> None:
     """Print one result: as JSON, or as the text `human(payload)` if `output` is "table"."""
     if (host := current_host()) is not None and host.show(kind, payload, output):
         return
@@ -121,11 +118,11 @@ def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) ->
     click.echo(json_text(kind, payload, indent=2 if output == "json" else None))
 
 
-def emit_rows(
+def emit_rows[Row: Mapping[str, object]](
     kind: str,
-    rows: Iterable[_Row],
+    rows: Iterable[Row],
     output: str,
-    human: Callable[[_Row], str],
+    human: Callable[[Row], str],
     tail: Mapping[str, object] | None = None,
 ) -> int:
     """Print rows as they arrive, and return their number (0 if a host prints them).
@@ -168,7 +165,7 @@ def terminal_limit(limit: int) -> int:
     return limit if sys.stdout.isatty() else 0
 
 
-def limit_option(noun: str, on_terminal: int) -> Callable[[_F], _F]:
+def limit_option[F: Callable[..., Any]](noun: str, on_terminal: int) -> Callable[[F], F]:
     """Add `--limit` to a command that lists. Only a terminal has a default limit, and 0 means that there is none."""
     return click.option(
         "--limit",
@@ -179,7 +176,7 @@ def limit_option(noun: str, on_terminal: int) -> Callable[[_F], _F]:
     )
 
 
-def limited(rows: Iterable[_T], limit: int) -> Iterator[_T]:
+def limited[T](rows: Iterable[T], limit: int) -> Iterator[T]:
     """Yield up to `limit` rows, or all if that is 0. Say on standard error if more follow."""
     for number, row in enumerate(rows):
         if limit and number == limit:

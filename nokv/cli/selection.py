@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import filterfalse, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.api.arguments import successor
 from nokv.api.literal import quote_text
@@ -47,7 +47,6 @@ CHECK_TIMEOUT_S = 2.0
 """A put waits this long for its neighbours, which may be in a region that is unavailable."""
 INT_TAGS = (b"\x7f", b"\x80")
 """The first byte of a key such as int(450), which has eight bytes: one for negative numbers, one for the others."""
-_T = TypeVar("_T")
 
 
 def families_of(store: Any) -> dict[str, int]:
@@ -331,11 +330,11 @@ class Selection:
         return Neighbours(self._committed, key, mixed=self.family is None, backwards=backwards, **options)
 
     # -- changes and messages -----------------------------------------------------------------------------------------
-    def run(self, change: Callable[[Any], _T]) -> _T:
+    def run[T](self, change: Callable[[Any], T]) -> T:
         """Call `change` with this family in the open transaction, or else in one of its own."""
         if self._transaction is not None:
             return change(self.data)
-        result: _T = self.store.run(lambda transaction: change(self.within(transaction)))
+        result: T = self.store.run(lambda transaction: change(self.within(transaction)))
         return result
 
     def delete(self, keys: list[bytes]) -> None:

@@ -52,7 +52,7 @@ def value_shape(value: bytes) -> str:
 def _is_json(value: bytes) -> bool:
     try:
         json.loads(value.decode(), parse_int=str)  # `int` would refuse a number with thousands of digits.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

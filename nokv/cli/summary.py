@@ -73,7 +73,7 @@ def _has_better(summary: Summary, artifacts: Path) -> bool:
     """Return True if the folder records a successful promotion of this directory, to which `summary` adds nothing."""
     try:
         earlier = json.loads((artifacts / "summary.json").read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
     now = summary.as_dict()
     if not earlier.get("ok") or os.path.realpath(earlier.get("workdir", "")) != os.path.realpath(now["workdir"]):

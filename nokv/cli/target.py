@@ -14,7 +14,7 @@ import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack, cast
 
 import click
 
@@ -56,7 +56,6 @@ __all__ = [
     "workdir_option",
 ]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 # Keys of `click.Context.meta`, which lasts for one command.
 _TLS_DIR = "nokv.cli.tls_dir"
@@ -90,7 +89,7 @@ class Target(NamedTuple):
     directory: str | None = None
 
 
-def _tls_option(flag: str, text: str) -> Callable[[_F], _F]:
+def _tls_option[F: Callable[..., Any]](flag: str, text: str) -> Callable[[F], F]:
     """Return an option that names the certificate for the cluster. The command reads it with `current_tls()`."""
 
     def remember(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
@@ -194,9 +193,9 @@ _KINDS = {
 """The kinds of target, by the name of the parameter that a command receives for each."""
 
 
-def db_option(
+def db_option[F: Callable[..., Any]](
     *kinds: str, required: bool = False, env: bool = True, unless: tuple[str, ...] = (), note: str = ""
-) -> Callable[[_F], _F]:
+) -> Callable[[F], F]:
     """Add `--db` to a command, along with the hidden option of each kind of target that it accepts.
 
     `kinds` are "workdir", "directory" and "coordinator". The command receives one parameter of that name for each, and
@@ -209,7 +208,7 @@ def db_option(
     if env:
         help_text += "  [env: NOKV_DB]"
 
-    def decorate(function: _F) -> _F:
+    def decorate(function: F) -> F:
         @functools.wraps(function)
         def resolve(*args: Any, db: str | None, **given: Any) -> Any:
             """Turn `--db` or NOKV_DB into the parameter of its kind, as if that kind's own option had been given."""
@@ -241,7 +240,7 @@ def db_option(
             if kind == "coordinator":
                 settings = {"multiple": True, "shell_complete": complete_connections}
             command = click.option(*_KINDS[kind].flags, kind, hidden=True, **settings)(command)
-        return cast(_F, click.option("--db", metavar="TARGET", type=TargetPath(), help=help_text)(command))
+        return cast(F, click.option("--db", metavar="TARGET", type=TargetPath(), help=help_text)(command))
 
     return decorate
 
@@ -262,7 +261,7 @@ timeout_option = click.option(
 )
 
 
-def target_options(function: _F) -> _F:
+def target_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options of a command that works on a directory or a cluster. The command receives `target`."""
 
     @functools.wraps(function)
@@ -273,17 +272,17 @@ def target_options(function: _F) -> _F:
 
     text = "Use this column family instead of the default one."
     family = click.option("--family", metavar="NAME", help=text)
-    return cast(_F, db_option("workdir", "directory", "coordinator")(family(tls_option(collect))))
+    return cast(F, db_option("workdir", "directory", "coordinator")(family(tls_option(collect))))
 
 
-def database_options(function: _F) -> _F:
+def database_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that name a directory or a cluster, with all its families. The command receives `target`."""
 
     @functools.wraps(function)
     def collect(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], **given: Any) -> Any:
         return function(target=_target(workdir, directory, coordinator, family=None), **given)
 
-    return cast(_F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
+    return cast(F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
 
 
 def _target(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], family: str | None) -> Target:
@@ -293,7 +292,7 @@ def _target(workdir: str | None, directory: str | None, coordinator: tuple[str, 
     return Target(workdir, coordinators, family, directory)
 
 
-def cluster_options(function: _F) -> _F:
+def cluster_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options of a command that works on a running cluster. The command receives `coordinators`."""
 
     @functools.wraps(function)
@@ -303,7 +302,7 @@ def cluster_options(function: _F) -> _F:
             raise UsageError("no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
         return function(coordinators=coordinators, **given)
 
-    return cast(_F, db_option("directory", "coordinator")(tls_option(collect)))
+    return cast(F, db_option("directory", "coordinator")(tls_option(collect)))
 
 
 def _timestamp(_ctx: click.Context, _param: click.Parameter, value: str | None) -> int | None:

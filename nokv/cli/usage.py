@@ -83,7 +83,7 @@ def estimate(
         raise NotSupported(f"{store.mode} does not estimate sizes")
     from nokv.admin.maintenance.usage import cluster_usage
 
-    spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
+    spaces = {space.prefix: space for space in map(Keyspace, families, families.values(), strict=True)}
     spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]
     for row in current_admin(target.coordinators, timeout_s=timeout_s).run(cluster_usage, spans, len(prefix)):
         space = spaces[row.prefix[:PREFIX_BYTES]] if in_area(row.prefix) else PLAIN
@@ -197,5 +197,5 @@ def _expected_keys(target: Target, selection: Selection, bounds: dict[str, bytes
     """Estimate the keys within `bounds`. Return 0 if there is no estimate."""
     try:
         return round(estimate_selected(target, selection, bounds, timeout_s).keys)
-    except (NotSupported, Unavailable):
+    except NotSupported, Unavailable:
         return 0

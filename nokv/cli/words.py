@@ -193,7 +193,7 @@ def _json_word(line: str, start: int) -> tuple[str, int] | None:
         return ("unfinished", len(line)) if _JSON_GOES_ON.match(line, start) else None
     try:
         json.loads(line[start:end], parse_int=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return ("json", end) if _ends_word(line, end) else None
 

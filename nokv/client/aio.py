@@ -18,7 +18,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, checked_slices, decode_batch, expiry_after
 from nokv._ext.base.scopes import note_keys, note_ranges
@@ -75,9 +75,6 @@ EXPIRY_BYTES = 8
 ANY_SEQUENCE = 1
 """Encoding a batch needs a sequence number, which the client then ignores."""
 
-_D = TypeVar("_D")
-_T = TypeVar("_T")
-
 
 class AsyncWrites(AsyncReads):
     """The methods that a client and its families have in common.
@@ -102,9 +99,9 @@ class AsyncWrites(AsyncReads):
     @overload
     async def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
     @overload
-    async def get(
-        self, key: Buffer, default: _D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
-    ) -> bytes | _D: ...
+    async def get[D](
+        self, key: Buffer, default: D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
+    ) -> bytes | D: ...
     async def get(
         self, key: Buffer, default: Any = None, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> Any:
@@ -297,7 +294,7 @@ class AsyncWrites(AsyncReads):
     @overload
     async def pop(self, key: Buffer, *, sync: object = None, timeout_s: Timeout = None) -> bytes: ...
     @overload
-    async def pop(self, key: Buffer, default: _D, *, sync: object = None, timeout_s: Timeout = None) -> bytes | _D: ...
+    async def pop[D](self, key: Buffer, default: D, *, sync: object = None, timeout_s: Timeout = None) -> bytes | D: ...
     async def pop(self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: Timeout = None) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
         key = copied(key)
@@ -376,16 +373,16 @@ class AsyncWrites(AsyncReads):
 
         return AsyncClusterWatcher(new_feed(self.backend, prefix, self._space, after))
 
-    async def _atomically(
-        self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
-    ) -> _T:
+    async def _atomically[T](
+        self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[T]], timeout_s: Timeout = None
+    ) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self.backend.one_key_isolation
         return await self._run(lambda txn: function(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
 
-    def _run(
-        self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
-    ) -> Awaitable[_T]:
+    def _run[T](
+        self, function: Callable[[Any], Awaitable[T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
+    ) -> Awaitable[T]:
         return Attempts(self.backend, self.backend.task_queues, attempts_max, timeout_s, isolation).run_async(function)
 
 
@@ -485,15 +482,15 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
         return AsyncClusterTransaction(self.backend, timeout_s, isolation).start()
 
-    async def run(
+    async def run[T](
         self,
-        function: Callable[[AsyncClusterTransaction], Awaitable[_T]],
+        function: Callable[[AsyncClusterTransaction], Awaitable[T]],
         *,
         attempts_max: int = ATTEMPTS_MAX,
         sync: object = None,
         timeout_s: Timeout = None,
         isolation: Isolation = None,
-    ) -> _T:
+    ) -> T:
         """Await `function(transaction)`, commit, and return its result.
 
         After a Conflict the function runs again, so it must be safe to repeat. Any other error is raised at once."""

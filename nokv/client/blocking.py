@@ -19,7 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
 from nokv._ext.typed.scans import WrappedScan
@@ -56,9 +56,6 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterBatch", "ClusterClient", "ClusterFamily", "ClusterIterator", "ClusterSnapshot", "ClusterTransaction"]
 
-_D = TypeVar("_D")
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
 
 _locks: dict[int, threading.RLock] = {}  # by process id, because a fork may find the parent's lock held
 
@@ -77,7 +74,7 @@ class Wrapper:
         self._live = live
         self._inner = inner
 
-    def _here(self, call: Coroutine[Any, Any, _T]) -> _T:
+    def _here[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result.
 
         On a NoKV cluster it begins on the caller's thread, and moves to the event loop only if it has to. On other
@@ -91,13 +88,13 @@ class Wrapper:
         return thread.start_here(call) if self._inner.backend.deadlines.calls_begin_off_loop else thread.run(call)
 
 
-def blocking(
-    method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], *, here: bool = False
-) -> Callable[Concatenate[Any, _P], _T]:
+def blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, here: bool = False
+) -> Callable[Concatenate[Any, P], T]:
     """Return a method that waits for the coroutine `method` of `_inner`. With `here`, it begins as in `_here`."""
 
     @functools.wraps(method)
-    def call(self: Wrapper, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(self: Wrapper, /, *args: P.args, **kwargs: P.kwargs) -> T:
         if here:
             return self._here(method(self._inner, *args, **kwargs))
         return self._live().run(method(self._inner, *args, **kwargs))
@@ -105,7 +102,7 @@ def blocking(
     return call
 
 
-def _scanning(method: Callable[Concatenate[Any, _P], Any]) -> Callable[Concatenate[Any, _P], WrappedScan[Any]]:
+def _scanning[**P](method: Callable[Concatenate[Any, P], Any]) -> Callable[Concatenate[Any, P], WrappedScan[Any]]:
     """Return the blocking form of a method that starts a scan."""
 
     @functools.wraps(method, assigned=("__name__", "__doc__"))
@@ -135,7 +132,7 @@ def _rows(live: Callable[[], LoopThread], scan: AsyncClusterScan) -> WrappedScan
     return WrappedScan(_unless_forked(scan.items, deadlines), pages)
 
 
-def _unless_forked(items: Iterator[_T], deadlines: Deadlines) -> Iterator[_T]:
+def _unless_forked[T](items: Iterator[T], deadlines: Deadlines) -> Iterator[T]:
     """Yield the items. The child of a fork gets Forked at once, and not only when the fetched rows run out."""
     deadlines.check_process()
     for item in items:
@@ -221,9 +218,9 @@ class BlockingReads(Wrapper, ReadMapping):
     @overload
     def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
     @overload
-    def get(
-        self, key: Buffer, default: _D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
-    ) -> bytes | _D: ...
+    def get[D](
+        self, key: Buffer, default: D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
+    ) -> bytes | D: ...
     def get(self, key: Buffer, default: Any = None, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         return self._here(self._inner.get(key, default, timeout_s=timeout_s, read=read))
@@ -299,7 +296,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         """Return the keyspace of this handle's family."""
         return cast(Keyspace, family_of(self._inner.backend, cast(FamilyLike, self._inner)))
 
-    def _atomically(self, function: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
+    def _atomically[T](self, function: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self._inner.backend.one_key_isolation
         return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
@@ -309,7 +306,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         self._here(inner.begin())
         return ClusterTransaction(self._live, inner)
 
-    def _run(self, function: Callable[[Any], _T], attempts_max: int, timeout_s: Timeout, isolation: Isolation) -> _T:
+    def _run[T](self, function: Callable[[Any], T], attempts_max: int, timeout_s: Timeout, isolation: Isolation) -> T:
         """Run `function` in a transaction on the calling thread, and repeat it after a conflict."""
         thread = self._live()  # This raises Closed, and attaches the child of a fork to its own event loop.
         backend = self._inner.backend
@@ -366,7 +363,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
     @overload
     def pop(self, key: Buffer, *, sync: object = None, timeout_s: Timeout = None) -> bytes: ...
     @overload
-    def pop(self, key: Buffer, default: _D, *, sync: object = None, timeout_s: Timeout = None) -> bytes | _D: ...
+    def pop[D](self, key: Buffer, default: D, *, sync: object = None, timeout_s: Timeout = None) -> bytes | D: ...
     def pop(self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: Timeout = None) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
         return self._live().run(self._inner.pop(key, default, sync=sync, timeout_s=timeout_s))
@@ -494,15 +491,15 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         self._live()
         return ClusterBatch(self._live, self._inner.write_batch(timeout_s=timeout_s))
 
-    def run(
+    def run[T](
         self,
-        function: Callable[[ClusterTransaction], _T],
+        function: Callable[[ClusterTransaction], T],
         *,
         attempts_max: int = ATTEMPTS_MAX,
         sync: object = None,
         timeout_s: Timeout = None,
         isolation: Isolation = None,
-    ) -> _T:
+    ) -> T:
         """Call `function(transaction)`, commit, and return its result.
 
         After a Conflict the function runs again, so it must be safe to repeat. Any other error is raised at once."""
@@ -621,7 +618,7 @@ class ClusterSnapshot(BlockingReads):
         self.close()
 
 
-def _collecting(method: Callable[Concatenate[Any, _P], object]) -> Callable[Concatenate[Any, _P], None]:
+def _collecting[**P](method: Callable[Concatenate[Any, P], object]) -> Callable[Concatenate[Any, P], None]:
     """Return the blocking form of a write that is only collected."""
     # The family must be looked up first. This is the index of that argument in `args`, which lacks `self`.
     position = method.__code__.co_varnames.index("family") - 1
@@ -678,7 +675,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     @overload
     def get(self, key: Buffer, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    def get(self, key: Buffer, default: _D, *, family: FamilyLike = None) -> bytes | _D: ...
+    def get[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`."""
         return self._here(self._inner.get(key, default, family=family))

@@ -277,7 +277,7 @@ class DirectCalls:
                 context=None if tls is None else tls.client_context,
                 timeout_s=min(CONNECT_TIMEOUT_S, left_s),
             )
-        except (OSError, StreamBroken):  # the event loop's attempt reports the cause if it fails too
+        except OSError, StreamBroken:  # the event loop's attempt reports the cause if it fails too
             self._cooldown_until_s = time.monotonic() + self._cooldown_s
             self._cooldown_s = min(2 * self._cooldown_s, COOLDOWN_S_MAX)
             return None

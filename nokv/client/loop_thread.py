@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.client.forks import register
 from nokv.env.descriptors import fill_standard_descriptors
@@ -15,8 +15,6 @@ from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]
-
-_T = TypeVar("_T")
 
 
 class LoopThread:
@@ -54,7 +52,7 @@ class LoopThread:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()
 
-    def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result.
 
         Ctrl-C cancels it. Raise Closed if another thread closes the client.
@@ -72,7 +70,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def start_here(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def start_here[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Like `run`, but the calling thread runs the coroutine until that awaits `Deadlines.on_loop`.
 
         The caller must have checked that this loop belongs to its process."""

@@ -196,7 +196,7 @@ class DashboardService:
                 if len(body) > BODY_BYTES_MAX:
                     raise UsageError(f"a request has at most {BODY_BYTES_MAX:,} bytes")
             wanted = msgspec.json.decode(body, type=_DrillRequest)
-        except (msgspec.DecodeError, UnicodeDecodeError, ClientDisconnect):
+        except msgspec.DecodeError, UnicodeDecodeError, ClientDisconnect:
             raise UsageError(
                 "the request does not describe a drill", hint='{"fault": "kill", "process": "store-1", "hold_s": 8}'
             ) from None

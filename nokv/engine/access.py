@@ -25,7 +25,6 @@ import contextlib
 import errno
 import threading
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.threads.process import QuietLock
@@ -36,7 +35,6 @@ from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
 __all__ = ["Access", "is_held", "is_transient", "lacks_space", "without_tracebacks"]
 
-T = TypeVar("T")
 
 _OPEN = 0  # the compiled store's `_state` before a close; see _ext/read/view.pxd
 ALONE_WAIT_S = 30.0  # how long a nested write waits for an `alone` of another thread, which may be waiting for it
@@ -139,7 +137,7 @@ class Access:
         return is_held(self.write) or is_held(self.flush) or is_held(self.view) or is_held(self.manifest)
 
     # -- changes ------------------------------------------------------------------------------------------------------
-    def undisturbed(self, step: Callable[[], T], *, finish: bool = True) -> T:
+    def undisturbed[T](self, step: Callable[[], T], *, finish: bool = True) -> T:
         """Run `step` so that Ctrl-C cannot interrupt it halfway. A call from the main thread, where signal handlers
         run, is moved to another thread.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, cast
 
 from nokv._ext.base.scopes import Scope
 from nokv.api.arguments import successor
@@ -16,8 +16,6 @@ from nokv.engine.transaction import Transaction
 from nokv.errors import Conflict
 
 __all__ = ["Attempts"]
-
-T = TypeVar("T")
 
 
 class Attempts:
@@ -34,7 +32,7 @@ class Attempts:
     def wants_priority(self) -> bool:
         return self._losses.wants_priority
 
-    def run(self, function: Callable[..., T], arguments: tuple[Any, ...], sync: bool | None) -> T:
+    def run[T](self, function: Callable[..., T], arguments: tuple[Any, ...], sync: bool | None) -> T:
         """Call `function(transaction, *arguments)` on this thread until it commits."""
         latest: Transaction
 
@@ -43,7 +41,7 @@ class Attempts:
             pauses = pauses_s()
             while not self.may_begin(scope):
                 wait(self._db, next(pauses))
-            latest = self._db._transaction_type(self._db, sync)
+            latest = cast("Transaction", self._db._transaction_type(self._db, sync))
             return latest
 
         with Scope(self._db) as scope:

@@ -17,7 +17,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from nokv.env.locks import interrupt_safe
 
@@ -36,7 +36,6 @@ __all__ = [
 KEPT_MAX = 16
 """Maximum number of kept handles. Beyond it, the one that was used least recently is dropped."""
 
-H = TypeVar("H")
 Ticket = tuple[bytes, bytes]  # two random ids: that of the sending process, and that of its handle
 
 
@@ -98,7 +97,7 @@ def is_foreign(ticket: Ticket) -> bool:
     return sender != _process
 
 
-def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
+def kept[H](place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
     """Return the kept handle of `place` if it has this ticket and identity, or else open and keep one."""
     with _mutex:
         entry = _kept.pop(place, None)  # putting it back below makes it the most recently used
@@ -112,7 +111,7 @@ def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callabl
         return handle
 
 
-def shared_copy(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
+def shared_copy[H](place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
     """Like `kept`, for a handle that the program gets itself. It counts its copies in `_copies`."""
     with _mutex:
         handle: Any = kept(place, ticket, identity, open_handle)

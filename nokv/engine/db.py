@@ -41,7 +41,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
@@ -88,7 +88,6 @@ if TYPE_CHECKING:
 
 __all__ = ["DB"]
 
-T = TypeVar("T")
 
 _OPEN, _CLOSED = 0, 1  # values of the compiled store's `_state`; see _ext/read/view.pxd
 _PLAIN_FAMILY = 0  # the id of the family that every database has
@@ -431,7 +430,7 @@ class DB(Core, DirectoryMapping):
             check_isolation(isolation)
         return self._transaction_type(self, sync)
 
-    def run(
+    def run[T](
         self,
         function: Callable[[Transaction], T],
         *,

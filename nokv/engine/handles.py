@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, cast, overload
 
 from nokv._ext.db import db as compiled
 from nokv._ext.db.transaction import increment, run
@@ -45,8 +45,6 @@ __all__ = [
     "refuse_copy",
 ]
 
-T = TypeVar("T")
-
 
 class ReadMapping(Mapping[bytes, bytes]):
     """A mapping built on `get` and `scan`. It is true even if empty, and equal to a dict with the same items."""
@@ -68,10 +66,10 @@ class ReadMapping(Mapping[bytes, bytes]):
         return self.get(cast(bytes, key), UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(cast(Any, self).scan(values=False))
+        return cast("Iterator[bytes]", iter(cast(Any, self).scan(values=False)))
 
     def __reversed__(self) -> Iterator[bytes]:
-        return iter(cast(Any, self).scan(values=False, reverse=True))
+        return cast("Iterator[bytes]", iter(cast(Any, self).scan(values=False, reverse=True)))
 
     def __len__(self) -> int:
         """Return the number of keys. This scans them."""
@@ -127,7 +125,7 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
 
     __slots__ = ()
 
-    def _atomically(self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
+    def _atomically[T](self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         """Call `step(transaction, family)` and commit, again after each conflict."""
         raise NotImplementedError
 
@@ -150,7 +148,7 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
     @overload
     def pop(self, key: bytes, *, sync: bool | None = None) -> bytes: ...
     @overload
-    def pop(self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
+    def pop[T](self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
     def pop(self, key: bytes, default: Any = MISSING, *, sync: bool | None = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         return self._atomically(lambda txn, family: txn.pop(key, default, family=family), sync)
@@ -193,7 +191,7 @@ class DirectoryMapping(StoredMapping):
         """Return the `DB`, and the family if this is one."""
         raise NotImplementedError
 
-    def _atomically(self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
+    def _atomically[T](self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         db, family = self._place()
         return run(db, step, (family,), None, sync)  # no limit, because after each conflict a writer has made progress
 

@@ -7,7 +7,7 @@ or make it fail. Each loop over these views is one scan instead, which reads one
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, ValuesView
-from typing import Any
+from typing import Any, cast
 
 from nokv.api.merging import CopyableKeys
 
@@ -20,7 +20,7 @@ class Keys(CopyableKeys[bytes]):
     __slots__ = ()
 
     def __reversed__(self) -> Iterator[bytes]:
-        return iter(self._mapping.scan(values=False, reverse=True))
+        return cast("Iterator[bytes]", iter(self._mapping.scan(values=False, reverse=True)))
 
 
 class Items(ItemsView[bytes, bytes]):
@@ -28,10 +28,10 @@ class Items(ItemsView[bytes, bytes]):
     _mapping: Any
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        return iter(self._mapping.scan())
+        return cast("Iterator[tuple[bytes, bytes]]", iter(self._mapping.scan()))
 
     def __reversed__(self) -> Iterator[tuple[bytes, bytes]]:
-        return iter(self._mapping.scan(reverse=True))
+        return cast("Iterator[tuple[bytes, bytes]]", iter(self._mapping.scan(reverse=True)))
 
     def __contains__(self, item: object) -> bool:
         if not isinstance(item, tuple) or len(item) != 2:
@@ -52,10 +52,10 @@ class Values(ValuesView[bytes]):
     _mapping: Any
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._mapping.scan(keys=False))
+        return cast("Iterator[bytes]", iter(self._mapping.scan(keys=False)))
 
     def __reversed__(self) -> Iterator[bytes]:
-        return iter(self._mapping.scan(keys=False, reverse=True))
+        return cast("Iterator[bytes]", iter(self._mapping.scan(keys=False, reverse=True)))
 
     def __contains__(self, value: object) -> bool:
         return any(value == found for found in self)

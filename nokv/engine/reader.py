@@ -121,7 +121,7 @@ class LiveManifest:
             fresh.values.opened = self.versions.values.opened
             try:
                 fresh.recover(create=False, opened=self._opened, decoded=self._decoded)
-            except (NoKVError, FileNotFoundError):
+            except NoKVError, FileNotFoundError:
                 if self.signature() == seen:  # the writer has changed nothing, so this was not a race
                     raise
                 continue
@@ -207,7 +207,7 @@ class Reader:
                     self._start_over(store)
                 self._read_log(store)
                 versions = self._manifest.read()
-            except (NoKVError, FileNotFoundError):
+            except NoKVError, FileNotFoundError:
                 self._follower = None
                 if before is not None and self._signature() == before:
                     raise

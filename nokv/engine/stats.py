@@ -25,7 +25,7 @@ class Work(NamedTuple):
     last_error: BaseException | None = None
 
 
-def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> "Stats":
+def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
     view = db._view
     immutables, tables = view.immutables, versions.stats()
     return {

@@ -128,7 +128,7 @@ class LogCursor:
                     has_moved = self._advance(segment, end, target)
                     if has_moved:
                         return
-            except (Corruption, FileNotFoundError):  # a segment was freed meanwhile
+            except Corruption, FileNotFoundError:  # a segment was freed meanwhile
                 continue
         self._check_family()
         raise FellBehind(
@@ -251,7 +251,7 @@ class Watcher:
                 if left_s <= 0:
                     break
                 self._source.wait(self._is_ready, min(left_s, WAIT_S))
-        except (FellBehind, NotFound):
+        except FellBehind, NotFound:
             self._source.close()
             raise
         return None

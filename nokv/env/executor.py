@@ -13,7 +13,6 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 from nokv._ext.threads import gilhandoff
 from nokv.env.locks import collector_paused, interrupt_safe
@@ -21,7 +20,6 @@ from nokv.errors import Closed
 
 __all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed"]
 
-T = TypeVar("T")
 
 # A signal that arrives just before a wait does not interrupt it. So waits are repeated at this interval.
 NOTICE_S = 0.2
@@ -177,7 +175,7 @@ class _Mark:
         self._passed.get()
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """A function that runs on another thread, and its outcome. `free` is called when that thread is free again."""
 
     def __init__(self, function: Callable[[], T], free: Callable[[], None]) -> None:
@@ -226,7 +224,7 @@ class Undisturbed:
         self._idle: list[ThreadExecutor] = []
         self._all: list[ThreadExecutor] = []
 
-    def call(self, function: Callable[[], T], *, finish: bool = True) -> T:
+    def call[T](self, function: Callable[[], T], *, finish: bool = True) -> T:
         """Call `function` and return its result.
 
         With `finish`, a first interrupt is raised only after the call has ended, and a second one at once. Without it,
@@ -237,7 +235,7 @@ class Undisturbed:
         call = _Call(function, partial(self._idle.append, executor))
         try:
             executor.submit(call.run)
-        except (RuntimeError, Closed):  # no thread can be started, or the executor is closed
+        except RuntimeError, Closed:  # no thread can be started, or the executor is closed
             self._idle.append(executor)
             return function()
         try:

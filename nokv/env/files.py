@@ -496,7 +496,7 @@ class OsFiles:
         """See `file_mode`."""
         try:
             return self._stat(path, follow=False).st_mode
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return 0
 
     def seems_writable(self, path: str) -> bool:
@@ -658,5 +658,5 @@ class OsFiles:
     def _is_directory(self, path: str) -> bool:
         try:
             return stat.S_ISDIR(self._stat(path).st_mode)
-        except (OSError, ValueError):  # as os.path.isdir
+        except OSError, ValueError:  # as os.path.isdir
             return False

@@ -8,18 +8,16 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from operator import attrgetter, methodcaller
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from nokv._ext.threads import process
 
 __all__ = ["collector_paused", "interrupt_safe"]
 
-_Lock = TypeVar("_Lock", bound=AbstractContextManager[Any])
 
-
-def interrupt_safe(lock: _Lock) -> _Lock:
+def interrupt_safe[Lock: AbstractContextManager[Any]](lock: Lock) -> Lock:
     """Return `lock` in a form that `with` always releases. Use it for each lock that the main thread may take."""
-    return cast(_Lock, _SafeLock(lock))
+    return cast(Lock, _SafeLock(lock))
 
 
 class _Method(property):

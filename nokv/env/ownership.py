@@ -47,7 +47,7 @@ def read_part(files: Files, path: str, start: int, size: int) -> bytes | None:
         if not is_file(files, path):
             return None
         data = memoryview(files.map_file(path))
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return None
     if start < 0:
         start = max(0, len(data) + start)
@@ -72,7 +72,7 @@ def make_folder(files: Files, path: str) -> None:
     files.makedirs(path)
     try:
         files.listdir(path)
-    except (NotADirectoryError, FileNotFoundError):
+    except NotADirectoryError, FileNotFoundError:
         raise in_the_way(path) from None
 
 

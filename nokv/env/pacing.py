@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeVar
 
 __all__ = ["paced"]
 
-T = TypeVar("T")
 
 STEP_S = 0.005  # `paced` holds the event loop for about this long at a time
 
 
-async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+async def paced[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items on the event loop's thread, and let other tasks run in between."""
     due = time.monotonic() + STEP_S
     for item in items:

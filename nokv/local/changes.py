@@ -255,7 +255,7 @@ async def _change_root(admin: Admin, addresses: list[str], action: str, node: No
     number, is_wanted = node.machine.number, action == "add"
     try:
         await change_member(admin, addresses, action, number, node.root_address if is_wanted else "")
-    except (NotFound, PreconditionFailed):
+    except NotFound, PreconditionFailed:
         if (number in (await admin.state()).roots()) != is_wanted:
             raise
 

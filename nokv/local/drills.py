@@ -146,5 +146,5 @@ def _await(expectation: Expectation, step: DrillStep, began: float, ending: thre
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # in a container, the user id may have no name
+    except KeyError, OSError:  # in a container, the user id may have no name
         return f"user {os.getuid()}"

@@ -69,7 +69,7 @@ def _local_cluster_id(workdir: Path) -> str:
     except Locked as error:
         hint = f"a local cluster was started here by mistake. End its servers, which `pgrep -af {workdir.parent}` lists"
         raise Locked(str(error), hint=hint) from None
-    except (NotFound, ModeError, Corruption):
+    except NotFound, ModeError, Corruption:
         return ""  # Whatever it is, it proves nothing.
     address_parts = (root.address.rpartition(":") for root in state.roots.values())
     hosts = [host for host, _, _ in address_parts]

@@ -170,7 +170,7 @@ def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: C
 def _has_only_ipv4(host: str) -> bool:
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # The name service may come up later, and "::" serves both kinds.
+    except OSError, UnicodeError:  # The name service may come up later, and "::" serves both kinds.
         return False
     addresses = [socket_address[0] for *_, socket_address in found]
     return all(":" not in str(address) for address in addresses)

@@ -42,7 +42,7 @@ def identify(pid: int) -> str:
             fields = _stat_fields(pid)
             with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
                 boot = file.read().strip()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return ""
         # The main thread of a killed process becomes a zombie while its other threads still hold its files.
         ended = fields[_STATE] in (b"Z", b"X") and int(fields[_THREADS]) <= 1
@@ -56,7 +56,7 @@ def page_faults(pid: int) -> int:
         return 0
     try:
         fields = _stat_fields(pid)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return int(fields[_MINOR_FAULTS]) + int(fields[_MAJOR_FAULTS])
 

@@ -53,7 +53,7 @@ class Supervision:
         """Return the running supervisor, or None."""
         try:
             record = SupervisorRecord(**json.loads(self._path.read_bytes()))
-        except (FileNotFoundError, ValueError, TypeError):  # The file is not synced, so a power loss may have cut it.
+        except FileNotFoundError, ValueError, TypeError:  # The file is not synced, so a power loss may have cut it.
             return None
         is_ours = record.directory == os.path.realpath(self._directory)
         return record if is_ours and processes.is_alive(record.pid, record.identity) else None

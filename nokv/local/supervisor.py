@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from nokv.admin.core.admin import NotYet
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
@@ -36,8 +36,6 @@ PAUSE_S_MAX = 10.0
 FOLLOW_S = 1.0  # the interval at which a machine's folder is checked for changes by other commands and by the cluster
 STEADY_S = 60.0  # a process that has run for this long is restarted without a pause
 AFTERMATH_S = 20.0  # operations may still fail during the election and lease change after a restart
-
-_T = TypeVar("_T")
 
 
 class Disturbed(Unavailable):
@@ -127,7 +125,7 @@ class Supervisor:
         if len(self.restarts) > self._restarts_before:
             raise Disturbed(f"{self.restarts[-1]} died and was started again")
 
-    async def attempt(self, operation: Callable[[], Awaitable[_T]]) -> _T:
+    async def attempt[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the idempotent `operation`. Raise NotYet for a failure that a restart explains."""
         self._restarts_before = len(self.restarts)
         try:

@@ -21,7 +21,7 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -92,7 +92,6 @@ class Topology(msgspec.Struct, forbid_unknown_fields=True):
     regions: list[RegionSection] = []
 
 
-_S = TypeVar("_S", RootPeer, StoreSection)
 SECTIONS: dict[str, type[msgspec.Struct]] = {
     "$": Topology,
     "$.meta_root": MetaRootSection,
@@ -277,7 +276,7 @@ def store_section(topology: Topology, store_id: int) -> StoreSection:
     return _by_id(topology.stores, "store_id", store_id, "store")
 
 
-def _by_id(sections: list[_S], name: str, number: int, what: str) -> _S:
+def _by_id[S: (RootPeer, StoreSection)](sections: list[S], name: str, number: int, what: str) -> S:
     for section in sections:
         if getattr(section, name) == number:
             return section

@@ -8,7 +8,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, NotTrusted, Unavailable, UsageError
 from nokv.rpc.client import error_from_rpc
@@ -39,9 +39,7 @@ PAUSE_S_MAX = 0.25
 """The limit of that pause. A `Redirector` also waits this long for a silent server before it asks the next."""
 log = logging.getLogger("nokv.rpc")
 
-T = TypeVar("T")
-S = TypeVar("S")
-Send = Callable[[Any, float], Awaitable[T]]
+type Send[T] = Callable[[Any, float], Awaitable[T]]
 """Makes one attempt at a call, given a generated stub and a timeout in seconds."""
 Dial = Callable[[str], Any]
 """Opens a channel to an address. The simulator supplies its own."""
@@ -54,7 +52,7 @@ def dial_with(tls: Tls | None) -> Dialer:
 dial_plain = dial_with(None)
 
 
-def unary(method: str, request: object) -> Send[T]:
+def unary[T](method: str, request: object) -> Send[T]:
     """Return the function that sends `request` to this unary method of a stub. The caller declares the result type."""
     return lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s)
 
@@ -64,11 +62,11 @@ class Dispatcher(Protocol):
 
     addresses: list[str]
 
-    async def call(self, send: Send[T], timeout_s: float | None = None, *, write: bool = False) -> T:
+    async def call[T](self, send: Send[T], timeout_s: float | None = None, *, write: bool = False) -> T:
         """Call a server that can answer. `write` marks a call that changes state."""
         ...
 
-    async def at(self, address: str, send: Send[T], timeout_s: float | None = None) -> T:
+    async def at[T](self, address: str, send: Send[T], timeout_s: float | None = None) -> T:
         """Call the server at `address` exactly once."""
         ...
 
@@ -86,13 +84,13 @@ class Endpoint:
         self._timeout_s = timeout_s
         self._translate = translate
 
-    async def call(self, send: Send[T], timeout_s: float | None = None, *, write: bool = False) -> T:
+    async def call[T](self, send: Send[T], timeout_s: float | None = None, *, write: bool = False) -> T:
         try:
             return await send(self._stub, timeout_s or self._timeout_s)
         except RpcError as error:
             raise self._translate(error) from error
 
-    async def at(self, address: str, send: Send[T], timeout_s: float | None = None) -> T:
+    async def at[T](self, address: str, send: Send[T], timeout_s: float | None = None) -> T:
         assert address in self.addresses
         return await self.call(send, timeout_s)
 
@@ -124,7 +122,7 @@ class Failover:
         """The server that answered last, unless it has failed since. It may be a leader that is not in `addresses`."""
         self._failed_s: dict[str, float] = {}  # when each server last failed
 
-    async def first_answer(
+    async def first_answer[T](
         self, ask: Callable[[str, float, bool], Awaitable[T | NoKVError]], timeout_s: float, *, patient: bool = False
     ) -> T:
         """Return the first result of `ask(address, seconds, is_first)` that is no error, or raise NoAnswer.
@@ -199,7 +197,7 @@ class Failover:
             self.preferred = ""
 
 
-class Redirector(Generic[S]):
+class Redirector[S]:
     """A `Dispatcher` for several servers, which repeats a `Failover` until the deadline.
 
     Its calls must be safe to repeat. They are patient, because a meta-root that keeps redirecting a coordinator
@@ -253,7 +251,7 @@ class Redirector(Generic[S]):
         doublings = min(attempt, 8)  # more would exceed the limit anyway
         return self._rng.uniform(0.5, 1.0) * min(PAUSE_S_MAX, PAUSE_S_MIN * (1 << doublings))
 
-    async def call(
+    async def call[T](
         self, send: Callable[[S, float], Awaitable[T]], timeout_s: float | None = None, *, write: bool = False
     ) -> T:
         """Repeat `send(stub, seconds)` until it succeeds, fails with a permanent error or reaches the deadline.
@@ -293,7 +291,7 @@ class Redirector(Generic[S]):
             raise DeadlineExceeded(text)
         raise Indeterminate(text) if may_have_happened else Unavailable(text)
 
-    async def at(self, address: str, send: Callable[[S, float], Awaitable[T]], timeout_s: float | None = None) -> T:
+    async def at[T](self, address: str, send: Callable[[S, float], Awaitable[T]], timeout_s: float | None = None) -> T:
         """Call `send(stub, seconds)` once, on the server at `address`."""
         try:
             return await send(self.stub(address), self._timeout_s if timeout_s is None else timeout_s)

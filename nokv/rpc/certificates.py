@@ -184,7 +184,7 @@ def hosts_in(path: Path) -> list[str]:
     try:
         extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+    except FileNotFoundError, ValueError, x509.ExtensionNotFound:
         return []
     return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 

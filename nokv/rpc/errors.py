@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from nokv.errors import (
     Busy,
@@ -156,10 +156,8 @@ _BY_NAME["region-not-found"] = Unavailable  # The caller retries later, or at an
 _BY_KIND = {row.kind: row.error for row in reversed(_TABLE) if row.kind is not None}
 assert set(_BY_KIND) == set(RegionErrorKind)
 
-_T = TypeVar("_T")
 
-
-def _nearest(table: Mapping[type[NoKVError], _T], error: NoKVError) -> _T:
+def _nearest[T](table: Mapping[type[NoKVError], T], error: NoKVError) -> T:
     """Return the table's value for the error's class, or for its nearest base class."""
     return next(table[cls] for cls in type(error).__mro__ if cls in table)
 

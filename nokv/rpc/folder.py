@@ -134,7 +134,7 @@ class SiteFolder:
                 return None
             number = description.get("machine", {}).get("number", 0)
             found = cls(path, list(description["outside"]["coordinators"]), number)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except OSError, ValueError, KeyError, TypeError, AttributeError:
             return None  # Only the certificate was asked for, so a file beside it is no reason to fail.
         return None if set(coordinators).isdisjoint(found.coordinators()) else found
 

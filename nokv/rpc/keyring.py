@@ -46,7 +46,7 @@ def find_certificate(host: str, port: int) -> str | None:
     try:
         pid, tls_dir = path.read_bytes().split(b"\n", 1)
         os.kill(int(pid), 0)  # This sends no signal. It fails unless the process exists and is this user's.
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return None
     return os.fsdecode(tls_dir)
 

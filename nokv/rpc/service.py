@@ -6,7 +6,7 @@ import functools
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from google.protobuf.descriptor_pool import Default, DescriptorPool
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -17,11 +17,10 @@ from nokv.pb import diagnostics_pb2
 
 __all__ = ["add_common_services", "reports_errors", "stats_to_pb"]
 
-_S = TypeVar("_S", bound=type)
 _Unary = Callable[[Any, Any, Any], Awaitable[object]]
 
 
-def reports_errors(abort: Callable[[Any, NoKVError], Awaitable[NoReturn]]) -> Callable[[_S], _S]:
+def reports_errors[S: type](abort: Callable[[Any, NoKVError], Awaitable[NoReturn]]) -> Callable[[S], S]:
     """Decorate a servicer, so that a NoKVError of a unary method ends its call with `abort(context, error)`."""
 
     def guarded(handler: _Unary) -> _Unary:
@@ -34,7 +33,7 @@ def reports_errors(abort: Callable[[Any, NoKVError], Awaitable[NoReturn]]) -> Ca
 
         return call
 
-    def decorate(servicer: _S) -> _S:
+    def decorate(servicer: S) -> S:
         for name, handler in list(vars(servicer).items()):
             if name[0].isupper() and inspect.iscoroutinefunction(handler):
                 setattr(servicer, name, guarded(handler))

@@ -6,14 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 __all__ = ["in_own_thread"]
 
-T = TypeVar("T")
 
-
-async def in_own_thread(work: Callable[[], T]) -> T:
+async def in_own_thread[T](work: Callable[[], T]) -> T:
     """Return the result of `work()`, which runs on a new thread.
 
     The executor of an event loop refuses all work once the main thread has returned, although other threads go on."""

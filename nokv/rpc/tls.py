@@ -376,7 +376,7 @@ def tls_for(address: str, tls: Tls | None) -> Tls | None:
         return tls
     try:
         return load_tls(find_certificate(*split_address(address)))
-    except (UsageError, OSError):  # The cluster's folder is gone, or is not this user's. The server then refuses.
+    except UsageError, OSError:  # The cluster's folder is gone, or is not this user's. The server then refuses.
         return None
 
 
@@ -435,7 +435,7 @@ def _diagnose_with_tls(connection: socket.socket, host: str, tls: Tls) -> tuple[
     own_hint = tls.expiry_warning(time.time(), days=0) or own_hint
     try:
         context = client_context(tls)
-    except (UsageError, OSError):
+    except UsageError, OSError:
         return _NO_DIAGNOSIS  # The local files are being replaced, so the server cannot be diagnosed.
     try:
         with context.wrap_socket(connection, server_hostname=host) as secured:

@@ -41,7 +41,7 @@ def loopback_behind(host: str) -> str:
     """Return the address behind a name other than localhost that resolves only to loopback, and otherwise ""."""
     try:
         hosts = [str(numeric) for *_, (numeric, *_) in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):  # The attempt to listen on it reports that.
+    except OSError, UnicodeError:  # The attempt to listen on it reports that.
         return ""
     return hosts[0] if not is_loopback_host(host) and all(map(is_loopback_host, hosts)) else ""
 
@@ -70,7 +70,7 @@ def is_own_interface(host: str) -> bool:
         address = ipaddress.ip_address(host)
         with socket.socket(socket.AF_INET6 if address.version == 6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
     return not (address.is_loopback or address.is_unspecified)
 

@@ -11,14 +11,12 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import NoKVError
 
 __all__ = ["ColdReads"]
 
-T = TypeVar("T")
 
 logger = logging.getLogger("nokv.server")
 THREADS_MAX = 32
@@ -32,14 +30,14 @@ class ColdReads:
         self._threads = ThreadPoolExecutor(THREADS_MAX, "nokv-cold-read")
         self._used = self._closed = False
 
-    async def read(self, read: Callable[[], T]) -> T:
+    async def read[T](self, read: Callable[[], T]) -> T:
         """Return `read()`. If it needs the disk, it is called again on a thread."""
         try:
             return without_waiting(read)
         except NotInMemory:
             return await self.on_thread(read)
 
-    def on_thread(self, read: Callable[[], T]) -> asyncio.Future[T]:
+    def on_thread[T](self, read: Callable[[], T]) -> asyncio.Future[T]:
         self._used = True
         return asyncio.get_running_loop().run_in_executor(self._threads, read)
 

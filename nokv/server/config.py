@@ -11,7 +11,7 @@ import re
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -33,16 +33,14 @@ SHARED_KEYS = (
 )
 FILE_BYTES_MAX = 1 << 20
 
-_C = TypeVar("_C", bound=click.Command)
 
-
-def configurable(section: str) -> Callable[[_C], _C]:
+def configurable[C: click.Command](section: str) -> Callable[[C], C]:
     """Decorate a click command: give its options their environment variables, and add `--config-file`."""
     assert section in SECTIONS
 
     prefix = f"NOKV_{section.upper().replace('-', '_')}_"
 
-    def decorate(command: _C) -> _C:
+    def decorate(command: C) -> C:
         options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
         for option in options:
             earlier = [option.envvar] if isinstance(option.envvar, str) else list(option.envvar or ())

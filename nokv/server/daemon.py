@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -34,7 +34,6 @@ EXPIRY_WARNING_S = 3600.0
 """The interval at which the warning about an expiring certificate is repeated."""
 PROBE_TIMEOUT_S, PAGE_TIMEOUT_S = 5.0, 30.0
 """How long a thread of the metrics port waits for the event loop: for a probe or a scrape, and for another page."""
-T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
 
 
@@ -46,7 +45,7 @@ class Daemon(Protocol):
     def stats(self) -> ServerStats: ...
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_loop[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but with uvloop, which delivers data without any Python in between."""
     from uvloop import run
 
@@ -99,7 +98,7 @@ async def run_daemon(
     loop.set_exception_handler(unhandled)
 
     # The threads of the metrics port call the next three functions.
-    def on_loop(function: Callable[[], T]) -> T:
+    def on_loop[T](function: Callable[[], T]) -> T:
         async def run() -> T:
             return function()
 

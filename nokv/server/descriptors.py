@@ -26,7 +26,7 @@ def room_for_connections(wanted: int) -> int:
             break
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             continue
         files = limit
     # The server keeps an eighth for itself, or OWN_FILES if that is more, but never more than half.

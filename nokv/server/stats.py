@@ -1,11 +1,10 @@
 """The type of a server's `stats()`, which is passed on as JSON and as metrics. `catalog.py` describes them. Pure."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 from nokv.api.stats import Stats
 
 __all__ = ["ServerStats"]
 
-_Value: TypeAlias = "int | float | str | Stats | Sequence[_Value] | Mapping[str, _Value] | Mapping[int, _Value] | None"
-ServerStats: TypeAlias = dict[str, _Value]
+type _Value = int | float | str | Stats | Sequence[_Value] | Mapping[str, _Value] | Mapping[int, _Value] | None
+type ServerStats = dict[str, _Value]

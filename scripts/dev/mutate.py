@@ -174,7 +174,7 @@ def traced(path: str, tree: ast.Module) -> ast.Module:
     return tree
 
 
-def in_child(work: Callable[[], Iterator[Any]], limits_s: Iterator[float]) -> Generator[Any, None, None]:
+def in_child(work: Callable[[], Iterator[Any]], limits_s: Iterator[float]) -> Generator[Any]:
     """Yield what `work` yields in a forked child. Stop early if it crashes, or a result takes longer than its limit."""
     reading, writing = os.pipe()
     if (child := os.fork()) == 0:

@@ -7,7 +7,7 @@ one such as `("ada", 450)` or `int(450)`.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 import click
@@ -37,7 +37,7 @@ OF_THE_CLUSTER = frozenset({"region_id", "neighbour_id", "store_id", "peer_id", 
 class ShellCompleter(Completer):
     """Completes a line. `lookup(question, ask)` must not block: it returns no candidates until `ask` has finished."""
 
-    def __init__(self, session: Session, lookup: Callable[[Hashable, Callable[[], Offers]], Offers]) -> None:
+    def __init__(self, session: Session, lookup: Callable[[object, Callable[[], Offers]], Offers]) -> None:
         self._session = session
         self._lookup = lookup
 
@@ -75,7 +75,7 @@ class ShellCompleter(Completer):
 
             is_redirection = typing.kind == "onward"
             offers = {} if is_redirection else self._offers(command, typing)
-        except (UsageError, ImportError):
+        except UsageError, ImportError:
             return []  # running the command will report the mistake
         return [Completion(text, -len(word), display_meta=meta) for text, meta in islice(offers.items(), OFFERS_MAX)]
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 
 from nokv.errors import NoKVError
 
@@ -25,10 +25,10 @@ class Lookup:
         self._arrived = arrived
         self._monotonic = monotonic
         # The latest question, the time of its answer, and the answer. One assignment replaces all three at once.
-        self._latest: tuple[Hashable, float, Offers] = (None, 0.0, {})
+        self._latest: tuple[object, float, Offers] = (None, 0.0, {})
         self._looking = threading.Lock()  # held while the background thread runs a query
 
-    def __call__(self, question: Hashable, ask: Callable[[], Offers]) -> Offers:
+    def __call__(self, question: object, ask: Callable[[], Offers]) -> Offers:
         """Return the cached result of `question`, or no candidates yet, and start `ask` if that result is not fresh.
 
         At most one query runs at a time.
@@ -40,11 +40,11 @@ class Lookup:
             threading.Thread(target=self._look, args=(question, ask), name="completion", daemon=True).start()
         return offers if asked == question else {}
 
-    def _look(self, question: Hashable, ask: Callable[[], Offers]) -> None:
+    def _look(self, question: object, ask: Callable[[], Offers]) -> None:
         try:
             offers = ask()
             self._latest = (question, self._monotonic(), offers)
-        except (NoKVError, OSError):
+        except NoKVError, OSError:
             self._latest = (question, self._monotonic(), {})  # running the command will report the error
         finally:
             self._looking.release()

@@ -15,19 +15,18 @@ import sys
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv_shell.sinks import Sink
 
 __all__ = ["routed", "run_interruptibly"]
 
 POLL_S = 0.05
-_T = TypeVar("_T")
 
 
-def run_interruptibly(command: Callable[[], _T]) -> _T:
+def run_interruptibly[T](command: Callable[[], T]) -> T:
     """Call `command` and return its result. On Ctrl-C, abandon it and raise KeyboardInterrupt without delay."""
-    answers: list[_T] = []
+    answers: list[T] = []
     errors: list[BaseException] = []
     ended = threading.Event()
     wanted = True  # False after Ctrl-C, so that a thread that starts late does nothing
@@ -107,7 +106,7 @@ class _Router(io.TextIOBase):
             self.plain.flush()
 
 
-def routed(sink: Sink, command: Callable[[], _T]) -> _T:
+def routed[T](sink: Sink, command: Callable[[], T]) -> T:
     """Call `command`, and send what it prints on this thread to `sink`."""
     if not isinstance(sys.stdout, _Router):
         sys.stdout = _Router(sys.stdout)

@@ -21,7 +21,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -64,7 +64,6 @@ SETTINGS = {
     "pager": ("on", "off"),
     "timing": ("on", "off"),
 }
-_T = TypeVar("_T")
 
 
 class Session:
@@ -444,7 +443,7 @@ class Session:
         return f"connected to {target.label}"
 
 
-def _on_thread(sink: Sink, work: Callable[[], _T]) -> _T:
+def _on_thread[T](sink: Sink, work: Callable[[], T]) -> T:
     """Call `work` on a thread that Ctrl-C can abandon, and send its output to `sink`."""
     return run_interruptibly(lambda: routed(sink, work))
 

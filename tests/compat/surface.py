@@ -36,7 +36,7 @@ Parameters = list[list[Any]]  # [name, kind, whether it may be left out]
 def _parameters(function: Any) -> Parameters | None:
     try:
         found = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # compiled, without a signature
     return [[p.name, p.kind.name, p.default is not p.empty] for p in found]
 

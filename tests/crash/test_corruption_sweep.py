@@ -109,7 +109,7 @@ def check(path: str, content: bytes, what: str) -> str:
         assert error.path, f"{what}: which file? {error}"
         assert {p: disk.read_file(p) for p in PATHS} == before, f"{what}: a refused open changed a file"
         return "refused"
-    except (nokv.NotSupported, nokv.ModeError):
+    except nokv.NotSupported, nokv.ModeError:
         assert path.endswith("MODE.json"), what
         return "refused"
     try:

@@ -42,7 +42,7 @@ def check(kind: str, at: int, times: int | None) -> None:
     done = durable = 0
     try:
         db = open_db(files)
-    except (nokv.NoKVError, OSError):
+    except nokv.NoKVError, OSError:
         assert files.struck
     else:
         refused = 0

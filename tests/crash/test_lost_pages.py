@@ -102,7 +102,7 @@ def test_every_sync_fails_in_its_turn_and_the_next_open_is_believed() -> None:
             for number in range(OPERATIONS):
                 carry_out(db, number)
             db.close()
-        except (nokv.NoKVError, OSError):
+        except nokv.NoKVError, OSError:
             if at % 2:
                 try:
                     db.close()

@@ -51,7 +51,7 @@ def seal(data):
     try:
         document = json.loads(data)
         document["crc32c"] = f"{json_checksum(document['backup']):08x}"
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return  # No checksum can be computed, and the parser has to refuse it as it is.
     data[:] = json.dumps(document).encode()
 
@@ -69,7 +69,7 @@ def identities():
         try:
             fields = json.loads(data[len(HISTORY_MAGIC) :])
             fields.pop("crc32c", None)
-        except (ValueError, AttributeError, TypeError):
+        except ValueError, AttributeError, TypeError:
             return  # No checksum can be computed, and the parser has to refuse it as it is.
         data[len(HISTORY_MAGIC) :] = json.dumps({**fields, "crc32c": json_checksum(fields)}).encode()
 

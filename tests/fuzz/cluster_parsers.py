@@ -226,7 +226,7 @@ def parse_step(data: memoryview) -> None:
     ):
         try:
             found: Any = decode(whole)
-        except (UsageError, Corruption):
+        except UsageError, Corruption:
             continue
         assert decode(encode(found)) == found  # type: ignore[operator]
         if not isinstance(found, StepGroup):  # a group is encoded with the first keys of its members, whatever it had
@@ -476,7 +476,7 @@ def seal_json(data: bytearray) -> None:
     try:
         outer = json.loads(bytes(data))
         text = json.dumps(outer["manifest"], sort_keys=True, separators=(",", ":"))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return
     outer["crc32c"] = crc32c(text.encode())
     data[:] = json.dumps(outer).encode()

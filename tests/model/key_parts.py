@@ -207,7 +207,7 @@ def leading_parts(data: bytes) -> list[tuple[Any, int]]:
         try:
             decode = decode_uuid if data[offset] == ord("u") else _DECODERS[data[offset]]
             item, offset = decode(data, offset + 1)
-        except (KeyError, ValueError, OverflowError):
+        except KeyError, ValueError, OverflowError:
             break
         parts.append((item, offset))
     return parts

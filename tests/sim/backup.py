@@ -325,7 +325,7 @@ class BackupSim:
         target = path or self.folder / "check"
         try:
             restore(self.bucket, target, **options)
-        except (NotFound, PreconditionFailed):
+        except NotFound, PreconditionFailed:
             self.faults["refusal"] += 1
             return None
         with nokv.open(target, read_only=True, block_cache_bytes=0) as db:

@@ -310,7 +310,7 @@ class RaftSim:
             call()
         except CrashPoint:
             self.count("crash_in_io")
-        except (OSError, ReadOnly):
+        except OSError, ReadOnly:
             self.count("stopped_by_disk")
         else:
             return True
@@ -619,7 +619,7 @@ class RaftSim:
             return
         try:
             raw.step(message, self.clock(node))
-        except (StepRejected, ProposalDropped):
+        except StepRejected, ProposalDropped:
             pass  # This counts as a lost message, and the waiting client times out.
 
     def count(self, fault: str) -> None:

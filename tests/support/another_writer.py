@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 __all__ = ["as_another_task", "as_another_writer"]
 
-T = TypeVar("T")
 
-
-def as_another_writer(write: Callable[..., T], *arguments: Any) -> T:
+def as_another_writer[T](write: Callable[..., T], *arguments: Any) -> T:
     """Make a blocking call as if another thread had made it."""
     return Context().run(write, *arguments)
 
 
-def as_another_task(write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def as_another_task[T](write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a coroutine as a task that the caller has nothing to do with."""
     return asyncio.create_task(write, context=Context())

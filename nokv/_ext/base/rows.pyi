@@ -1,8 +1,7 @@
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
 
-_Row: TypeAlias = tuple[bytes, bytes, int | None]
-_Delete: TypeAlias = tuple[bytes, None, bytes, int]
+type _Row = tuple[bytes, bytes, int | None]
+type _Delete = tuple[bytes, None, bytes, int]
 
 def take_rows(
     family: int,

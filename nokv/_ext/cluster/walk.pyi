@@ -1,8 +1,8 @@
-from typing import Self, TypeAlias, final
+from typing import Self, final
 
 from nokv._ext.read.view import Store
 
-_Sum: TypeAlias = tuple[int, int, int]
+type _Sum = tuple[int, int, int]
 
 @final
 class Walk:

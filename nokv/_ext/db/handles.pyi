@@ -1,6 +1,6 @@
 from collections.abc import Iterable
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, overload
 
 from nokv._ext.base.batch import FamilyRef
 from nokv._ext.read.iterator import Iterator
@@ -9,14 +9,13 @@ from nokv._ext.read.view import Store
 from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
 
-D = TypeVar("D")
 Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
 
 class _Reads:
     @overload
     def get(self, key: Buffer) -> bytes | None: ...
     @overload
-    def get(self, key: Buffer, default: D) -> bytes | D: ...
+    def get[D](self, key: Buffer, default: D) -> bytes | D: ...
     def get_many(self, keys: Iterable[Buffer]) -> list[bytes | None]: ...
     @overload
     def scan(

@@ -1,6 +1,6 @@
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar, final, overload
+from typing import Any, Self, final, overload
 
 from nokv._ext.base.batch import FamilyRef
 from nokv._ext.base.pending import PendingWrites
@@ -8,8 +8,6 @@ from nokv._ext.db.handles import Snapshot, SnapshotFamily
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.env.ports import Buffer
-
-D = TypeVar("D")
 
 @final
 class UsedFamily(PendingWrites[int]):
@@ -34,7 +32,7 @@ class TransactionCore:
     @overload
     def get(self, key: Buffer, default: None = None, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    def get(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    def get[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]: ...
     def scan(
         self,
@@ -77,6 +75,6 @@ class TransactionCore:
 def increment(
     db: Any, family: FamilyRef | None, key: Buffer, by: float, ttl: Ttl, ttl_ms: int | None, sync: bool | None
 ) -> Any: ...
-def run(
+def run[D](
     db: Any, function: Callable[..., D], arguments: tuple[Any, ...], attempts_max: int | None, sync: bool | None
 ) -> D: ...

@@ -1,10 +1,8 @@
 import collections.abc
-from typing import Generic, TypeVar, final
-
-T = TypeVar("T")
+from typing import final
 
 @final
-class Scan(Generic[T]):
+class Scan[T]:
     @property
     def _written_at(self) -> int: ...
     def __iter__(self) -> collections.abc.Iterator[T]: ...

@@ -1,9 +1,5 @@
 from collections.abc import Callable
-from typing import TypeVar, TypeVarTuple
-
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
 
 class NotInMemory(Exception): ...
 
-def without_waiting(function: Callable[[*_Arguments], _T], /, *arguments: *_Arguments) -> _T: ...
+def without_waiting[*Arguments, T](function: Callable[[*Arguments], T], /, *arguments: *Arguments) -> T: ...

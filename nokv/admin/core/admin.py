@@ -17,7 +17,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Concatenate, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, Concatenate, Protocol, TypedDict, Unpack
 
 from nokv.admin.core.loop import run_to_end
 from nokv.admin.core.ports import Clock, Network
@@ -44,8 +44,6 @@ CONCURRENT_MAX = 16
 """Maximum number of coroutines that `each` runs at a time. The others wait for their turn."""
 
 logger = logging.getLogger("nokv.admin")
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class NotYet(Unavailable):
@@ -111,13 +109,13 @@ class Admin:
         """Return an `Admin` that connects with another certificate."""
         return replace(self, network=self.network.with_tls(tls), tls=tls)
 
-    def run(
+    def run[**P, T](
         self,
-        procedure: Callable[Concatenate[Admin, _P], Awaitable[_T]],
+        procedure: Callable[Concatenate[Admin, P], Awaitable[T]],
         /,
-        *arguments: _P.args,
-        **options: _P.kwargs,
-    ) -> _T:
+        *arguments: P.args,
+        **options: P.kwargs,
+    ) -> T:
         """Run a procedure for a blocking caller, close the connections, and return the report."""
         try:
             return run_to_end(lambda: procedure(self, *arguments, **options))
@@ -142,9 +140,9 @@ class Admin:
         """The timeout of a single call that itself waits for a commit."""
         return max(self.wait_s, CALL_S)
 
-    async def each(self, work: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
+    async def each[T](self, work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         """Run the coroutines concurrently, and return their results in order. The first error cancels the others."""
-        results: dict[int, _T] = {}
+        results: dict[int, T] = {}
         waiting = list(enumerate(work))[::-1]
 
         async def take_turns() -> None:
@@ -162,14 +160,14 @@ class Admin:
             await _cancel(tasks)
         return [results[index] for index in sorted(results)]
 
-    async def first_answer(self, addresses: Iterable[str], ask: Callable[[str], Awaitable[_T]]) -> _T:
+    async def first_answer[T](self, addresses: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> T:
         """Return the first result of `ask(address)`. The servers are asked one at a time, and may name their leader.
 
         If no server answers, raise the last error that says more than who the leader is. `WrongCluster` comes before
         all others, because the advice for a silent server would mislead the user then.
         """
 
-        async def attempt(address: str, _timeout_s: float, _is_first: bool) -> _T | NoKVError:
+        async def attempt(address: str, _timeout_s: float, _is_first: bool) -> T | NoKVError:
             try:
                 return await ask(address)
             except NoKVError as error:
@@ -187,13 +185,13 @@ class Admin:
         wrong_clusters = [error for error in refusals if isinstance(error, WrongCluster)]
         raise (wrong_clusters or causes or refusals)[-1]
 
-    async def ask_coordinators(
-        self, ask: Callable[[CoordinatorCalls], Awaitable[_T]], timeout_s: float = FAILOVER_S
-    ) -> _T:
+    async def ask_coordinators[T](
+        self, ask: Callable[[CoordinatorCalls], Awaitable[T]], timeout_s: float = FAILOVER_S
+    ) -> T:
         """Like `first_answer` for the coordinators, but `ask` receives a client instead of an address."""
         return await self.first_answer(self.known_coordinators, lambda one: ask(self.coordinator(one, timeout_s)))
 
-    async def offload(self, work: Callable[[], _T], stop: Callable[[], None] = _ignore) -> _T:
+    async def offload[T](self, work: Callable[[], T], stop: Callable[[], None] = _ignore) -> T:
         """Return the result of a blocking function, while other tasks go on.
 
         An interrupt calls `stop`, and then waits until the function has returned.
@@ -270,9 +268,9 @@ class Admin:
     def time_ms(self) -> int:
         return self.clock.time_ms()
 
-    async def until(
+    async def until[T](
         self,
-        attempt: Callable[[], Awaitable[_T]],
+        attempt: Callable[[], Awaitable[T]],
         *,
         wait_s: float | None = None,
         poll_s: float | None = None,
@@ -280,7 +278,7 @@ class Admin:
         retry: type[NoKVError] | tuple[type[NoKVError], ...] = Unavailable,
         reraise: bool = False,
         hint: str = "run the same command again to resume, or raise --wait",
-    ) -> _T:
+    ) -> T:
         """Call `attempt` until it returns, and return its result. Until then it raises NotYet or an error of `retry`.
 
         After `wait_s` without progress, raise DeadlineExceeded with the last reason. With `reraise`, raise the last
@@ -306,19 +304,19 @@ class Admin:
             self.before_pause()
             await self.clock.sleep(self.poll_s if poll_s is None else poll_s)
 
-    async def observe(
+    async def observe[T](
         self,
-        read: Callable[[], Awaitable[_T]],
-        accept: Callable[[_T], object],
+        read: Callable[[], Awaitable[T]],
+        accept: Callable[[T], object],
         *,
         wait_s: float,
         poll_s: float | None = None,
-    ) -> _T:
+    ) -> T:
         """Return the first result of `read` that is accepted, or the last one after `wait_s`."""
-        rejected: list[_T] = []
+        rejected: list[T] = []
         unsettled = NotYet("the state has not settled")
 
-        async def attempt() -> _T:
+        async def attempt() -> T:
             if accept(found := await read()):
                 return found
             rejected[:] = [found]
@@ -335,9 +333,9 @@ class Admin:
         """Give other people's programs time to react. No server knows them all, so there is no evidence to wait for."""
         await self.clock.sleep(seconds)
 
-    async def while_alive(
-        self, work: Coroutine[Any, Any, _T], check: Callable[[], Awaitable[object]], every_s: float
-    ) -> _T:
+    async def while_alive[T](
+        self, work: Coroutine[Any, Any, T], check: Callable[[], Awaitable[object]], every_s: float
+    ) -> T:
         """Return the result of a long call that reports no progress. Raise the error of `check` if it fails first."""
         task = asyncio.ensure_future(work)
         try:

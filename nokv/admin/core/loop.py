@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import TypeVar
 
 __all__ = ["is_interrupt", "run_to_end"]
 
@@ -19,15 +18,13 @@ WAKE_S = 0.1
 CLEAN_UP_S = 60.0
 """The time that interrupted work has to clean up. Another interrupt ends it earlier."""
 
-_T = TypeVar("_T")
-
 
 def is_interrupt(error: BaseException) -> bool:
     """Return True if the operator has interrupted the procedure. One that was waiting sees that as a cancellation."""
     return isinstance(error, (KeyboardInterrupt, asyncio.CancelledError))
 
 
-def run_to_end(work: Callable[[], Awaitable[_T]]) -> _T:
+def run_to_end[T](work: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `work()`, which runs on a new event loop."""
     if asyncio._get_running_loop() is not None:  # A coroutine has called a blocking function of the library.
         with ThreadPoolExecutor(1, "nokv-admin") as thread:
@@ -35,7 +32,7 @@ def run_to_end(work: Callable[[], Awaitable[_T]]) -> _T:
 
     notes: list[str] = []
 
-    async def main() -> _T:
+    async def main() -> T:
         try:
             return await work()
         except asyncio.CancelledError as cancellation:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
@@ -11,8 +11,6 @@ from nokv.cluster.metaroot.client import RootCalls
 from nokv.rpc.tls import Tls
 
 __all__ = ["Clock", "Network"]
-
-_T = TypeVar("_T")
 
 
 class Network(Protocol):
@@ -54,7 +52,7 @@ class Clock(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
-    async def offload(self, work: Callable[[], _T], stop: Callable[[], None]) -> _T:
+    async def offload[T](self, work: Callable[[], T], stop: Callable[[], None]) -> T:
         """Return the result of a blocking function, while other tasks go on.
 
         A cancellation calls `stop`, and then waits until the function has returned.

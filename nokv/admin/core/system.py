@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from nokv.rpc.blocking import open_blocking_channel  # before grpc, whose import it prepares
 
@@ -46,7 +46,6 @@ _STUBS: dict[str, Callable[[grpc.Channel], object]] = {
     "coordinator": coordinator_pb2_grpc.CoordinatorStub,
     "store": admin_pb2_grpc.AdminStub,
 }
-_T = TypeVar("_T")
 _Key = tuple[object, str, str]
 """The network that has made a connection, and the role and address of its server."""
 
@@ -66,7 +65,7 @@ class _SystemClock:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def offload(self, work: Callable[[], _T], stop: Callable[[], None]) -> _T:
+    async def offload[T](self, work: Callable[[], T], stop: Callable[[], None]) -> T:
         with ThreadPoolExecutor(1, "nokv-admin") as thread:  # Leaving the block waits for the thread.
             try:
                 return await asyncio.get_running_loop().run_in_executor(thread, work)
@@ -135,7 +134,7 @@ class _GrpcioNetwork:
         for key in list(self._open):
             self._discard(key)
 
-    async def call(self, role: str, address: str, send: Send[_T], timeout_s: float) -> _T:
+    async def call[T](self, role: str, address: str, send: Send[T], timeout_s: float) -> T:
         key = (self, role, address)
         # Those of other servers and certificates are closed too, because they may never be used again.
         for idle in [one for one, other in self._open.items() if time.monotonic() - other.used_s > IDLE_S_MAX]:
@@ -200,10 +199,10 @@ class _Dispatcher:
         self._role = role
         self._timeout_s = timeout_s
 
-    async def call(self, send: Send[_T], timeout_s: float | None = None, *, write: bool = False) -> _T:
+    async def call[T](self, send: Send[T], timeout_s: float | None = None, *, write: bool = False) -> T:
         return await self._network.call(self._role, self.addresses[0], send, timeout_s or self._timeout_s)
 
-    async def at(self, address: str, send: Send[_T], timeout_s: float | None = None) -> _T:
+    async def at[T](self, address: str, send: Send[T], timeout_s: float | None = None) -> T:
         assert address in self.addresses
         return await self.call(send, timeout_s)
 

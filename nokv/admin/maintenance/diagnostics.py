@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
@@ -25,9 +25,6 @@ __all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot
 
 TIMEOUT_S = 3.0
 """A process that takes longer to answer is named under "missing"."""
-
-_C = TypeVar("_C")
-_T = TypeVar("_T")
 
 
 # -- asking every process ---------------------------------------------------------------------------------------------
@@ -75,15 +72,15 @@ class Survey:
             name = _coordinator_name(status.lease.holder)
             self.lease_holder = {name: self.coordinators.setdefault(name, status.lease.address)}
 
-    async def ask(
+    async def ask[C, T](
         self,
         processes: Mapping[str, str],
-        connect: Callable[[str], _C],
-        call: Callable[[_C], Awaitable[_T]],
-    ) -> dict[str, _T]:
+        connect: Callable[[str], C],
+        call: Callable[[C], Awaitable[T]],
+    ) -> dict[str, T]:
         """Make a call at each process, and return the answers by the names of the processes."""
 
-        async def answer_of(name: str) -> _T | None:
+        async def answer_of(name: str) -> T | None:
             try:
                 return await call(connect(processes[name]))
             except NoKVError as error:
@@ -93,7 +90,7 @@ class Survey:
         answers = await self.admin.each(map(answer_of, processes))
         return {name: answer for name, answer in zip(processes, answers, strict=True) if answer is not None}
 
-    async def ask_stores(self, call: Callable[[StoreCalls], Awaitable[_T]]) -> dict[str, _T]:
+    async def ask_stores[T](self, call: Callable[[StoreCalls], Awaitable[T]]) -> dict[str, T]:
         return await self.ask(self.stores, self.admin.store, call)
 
     def require(self, *answers: Mapping[str, object]) -> None:
@@ -106,12 +103,12 @@ class Survey:
         return [f"{name}: {self._errors[name]}" for name in sorted(self._errors)]
 
 
-async def survey(
+async def survey[T](
     admin: Admin,
-    collect: Callable[[Survey], Awaitable[_T]],
+    collect: Callable[[Survey], Awaitable[T]],
     stores: Mapping[int, str] | None = None,
     meta_roots: Mapping[int, str] | None = None,
-) -> _T:
+) -> T:
     """Find the processes of a cluster, and return the result of one of this module's functions.
 
     `stores` and `meta_roots` map ids to the addresses that are asked if no coordinator names any.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from nokv.admin.core.admin import FAILOVER_S, Admin, NotYet
 from nokv.admin.maintenance.messages import message_values
@@ -17,7 +17,6 @@ from nokv.pb import root_pb2
 __all__ = ["change_member", "convert", "members_now"]
 
 WAIT_S = 20.0
-T = TypeVar("T")
 
 
 async def change_member(
@@ -73,7 +72,7 @@ def _start_command(status: root_pb2.RootStatusResponse, node_id: int, address: s
     return f"nokv meta-root --join --node-id {node_id} --addr {address} --workdir EMPTY_DIR {peers}"
 
 
-async def _at_leader(admin: Admin, addresses: list[str], ask: Callable[[RootCalls], Awaitable[T]]) -> T:
+async def _at_leader[T](admin: Admin, addresses: list[str], ask: Callable[[RootCalls], Awaitable[T]]) -> T:
     """Run `ask` against the leader, waiting out a leader transfer, an election or a change in progress."""
     in_turn = itertools.cycle(addresses)
     address = next(in_turn)

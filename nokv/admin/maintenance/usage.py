@@ -31,13 +31,13 @@ async def cluster_usage(admin: Admin, spans: Sequence[KeyRange], prefix_bytes: i
         regions = defaultdict(list)  # the ids of the regions, by the address of the store that is asked for them
         for route in await admin.ask_coordinators(lambda coordinator: coordinator.all_routes()):
             regions[_replica(route, avoided)].append(route.region.region_id)
-        answers = await admin.each(map(ask, regions, regions.values()))
+        answers = await admin.each(map(ask, regions, regions.values(), strict=True))
         return [prefix for answer in answers for prefix in answer]
 
     for _ in range(ATTEMPTS_MAX - 1):
         try:
             return await attempt()
-        except (NotFound, RetryError, Unavailable):  # A store is down, or a region has moved.
+        except NotFound, RetryError, Unavailable:  # A store is down, or a region has moved.
             continue
     return await attempt()
 

@@ -185,7 +185,7 @@ def _json(cell: str | bytes) -> str:
     text = cell if isinstance(cell, str) else cell.decode()
     try:
         json.loads(text, parse_int=str, parse_constant=int)  # int refuses NaN and Infinity, which are not JSON
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadRow(f"{shown(text)} is not JSON", _CAST_HINT) from None
     return text.strip()
 

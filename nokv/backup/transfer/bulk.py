@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from nokv._ext.text.pages import paged
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 __all__ = ["BulkRows", "PackedPage", "Pair", "StageProgress", "is_full", "pages_of"]
 
-_Row = TypeVar("_Row", bound=tuple[Any, ...])
 Pair = tuple[bytes, bytes]
 StageProgress = Callable[[str, int, int], None]
 """Receives the name of a stage, the bytes that are done, and their estimated total, which is 0 if it is unknown."""
@@ -39,7 +38,7 @@ def is_full(rows: int, value_bytes: int) -> bool:
     return rows >= PAGE_ROWS or value_bytes >= PAGE_BYTES
 
 
-def pages_of(rows: Iterable[_Row]) -> Iterator[list[_Row]]:
+def pages_of[RowT: tuple[Any, ...]](rows: Iterable[RowT]) -> Iterator[list[RowT]]:
     """Group pairs or rows into pages, none of which is empty."""
     return paged(rows, PAGE_ROWS, PAGE_BYTES)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from nokv.backup.transfer.bulk import BulkRows, Pair, is_full
 from nokv.client.aio import AsyncClusterClient
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncClusterRows", "ClusterRows"]
 
-_T = TypeVar("_T")
 
 EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20
@@ -91,10 +90,10 @@ class ClusterRows(BulkRows):
     def close(self) -> None:
         self._run(self.inner.close())
 
-    def _items(self, pages: AsyncIterator[list[_T]]) -> Iterator[_T]:
+    def _items[T](self, pages: AsyncIterator[list[T]]) -> Iterator[T]:
         """Yield the items of all pages. No page may be empty."""
 
-        async def next_page() -> list[_T]:
+        async def next_page() -> list[T]:
             return await anext(pages, [])
 
         while page := self._run(next_page()):

@@ -113,7 +113,7 @@ def _csv_in_bulk(part: str, table: TableShape, layout: Layout) -> tuple[list[Row
         return None
     try:
         rows = _pairs_in_bulk(columns, layout) if keys is None else _keyed_in_bulk(columns, len(cells[0]), keys, layout)
-    except (BadRow, UnicodeError):
+    except BadRow, UnicodeError:
         return None
     return None if rows is None else (rows, lines, text[size:].decode())
 

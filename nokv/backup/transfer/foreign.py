@@ -37,7 +37,7 @@ def foreign_kind(directory: str) -> str | None:
         with open(os.path.join(directory, "CURRENT"), "rb") as file:
             if not _MANIFEST.fullmatch(file.read(100)):
                 return None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     rocks = any(name == "IDENTITY" or name.startswith("OPTIONS-") for name in os.listdir(directory))
     return "rocksdb" if rocks else "leveldb"
@@ -113,7 +113,7 @@ def _locked(directory: str) -> Iterator[None]:
     with open(path, "rb") as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise Locked(
                 f"{directory} is open in another process", hint="stop that process, or import a copy"
             ) from None

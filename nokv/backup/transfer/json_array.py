@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.long_lines import RowSize
 
 __all__ = ["JsonArray"]
 
-T = TypeVar("T")
 
 CHUNK_CHARACTERS = 1 << 17
 TOKEN_CHARACTERS_MAX = 12  # an error this close to the end of the text may be a token that is cut off, such as "fals"
@@ -102,7 +101,7 @@ class JsonArray:
                 if not self._read_more():
                     raise BadRow(f"{error.msg}, at the end of the file", "is the file complete?") from None
 
-    def take_many(self, convert: Callable[[str], T | None]) -> T | None:
+    def take_many[T](self, convert: Callable[[str], T | None]) -> T | None:
         """Offer `convert` the text up to the last closing brace that has been read, which often is whole elements.
 
         The cursor passes them unless it returns None."""

@@ -162,7 +162,7 @@ def _begins_like_a_row(beginning: str, keys: KeyColumns | None) -> bool:
         for field, _ in _fields(beginning):
             names_field = names_field or field in wanted
         after_object = text[_end_of_value(text, 0) :]
-    except (ValueError, RecursionError):  # The text ends inside a value, as it should.
+    except ValueError, RecursionError:  # The text ends inside a value, as it should.
         return names_field
     return names_field and not after_object.strip()
 

@@ -99,11 +99,11 @@ class KeyColumns:
         if self.is_text:
             return columns[0] if all(columns[0]) else None
         try:
-            parts: list[Iterable[Any]] = list(map(_parsed, self._types, columns))
+            parts: list[Iterable[Any]] = list(map(_parsed, self._types, columns, strict=False))
             if self._numbered:
                 parts.append(range(self._rows, self._rows + count))
             keys = list(map(self._encode, zip(*parts, strict=True) if len(parts) > 1 else parts[0]))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
         self._rows += count
         return keys

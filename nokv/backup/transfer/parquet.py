@@ -229,7 +229,7 @@ class _File:
                 texts[name] = self._cells(array, name, number)
                 if batch_in_ns is not None and column.has_int96():
                     texts_in_ns = self._cells(batch_in_ns.column(column.position), name, number)
-                    texts[name] = list(map(_with_nanoseconds, texts[name], texts_in_ns))
+                    texts[name] = list(map(_with_nanoseconds, texts[name], texts_in_ns, strict=True))
             objects = [] if keys is None else json_objects(quoted_names, list(texts.values()), count)
 
             # 2. Build all rows at once if the key is plain text, and the value too unless it is the whole row.
@@ -286,7 +286,7 @@ class _File:
                     batch_in_ns = next(in_ns, None)
                     for rows in small_slices(batch, start=0, end=batch.num_rows):
                         yield batch[rows], None if batch_in_ns is None else batch_in_ns[rows]
-            except (pyarrow.ArrowException, OSError):
+            except pyarrow.ArrowException, OSError:
                 # Arrow's error does not name the column, so each one is read alone until one fails.
                 for name in self.stored_names:
                     with _as_usage_error(f"{self._name}: column {shown(name)}", _COLUMN_HINT):
@@ -322,7 +322,7 @@ class _File:
         """Return the entries of one type from a list in the metadata of pandas."""
         try:
             return [entry for entry in self._file.schema_arrow.pandas_metadata[section] if isinstance(entry, kind)]
-        except (TypeError, LookupError, ValueError):  # pandas has not written the file
+        except TypeError, LookupError, ValueError:  # pandas has not written the file
             return []
 
     def _named_ranges(self) -> dict[str, range]:
@@ -334,7 +334,7 @@ class _File:
                     numbers = range(index["start"], index["stop"], index["step"])
                     if len(numbers) == self._file.metadata.num_rows:  # Another program may have changed the rows.
                         ranges[index["name"]] = numbers
-        except (TypeError, LookupError, ValueError):  # the metadata does not describe a range
+        except TypeError, LookupError, ValueError:  # the metadata does not describe a range
             return {}
         return ranges
 

@@ -75,7 +75,7 @@ def _longest_in_dictionary(raw: BinaryIO, metadata: Any, group: int, column: int
         if not types.is_dictionary(leaf.type):
             return None
         longest: int | None = pyarrow.compute.max(pyarrow.compute.binary_length(leaf.dictionary)).as_py()
-    except (pyarrow.ArrowException, OSError, ValueError, StopIteration):  # reading the rows reports any damage
+    except pyarrow.ArrowException, OSError, ValueError, StopIteration:  # reading the rows reports any damage
         return None
     return longest
 

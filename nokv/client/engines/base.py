@@ -10,7 +10,7 @@ import random
 import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Timeout
@@ -36,7 +36,6 @@ REVERSED_AT_ONCE = 128
 GROUP_BYTES = 1 << 20
 """Maximum size of the writes in one request, unless it has only one."""
 
-_T = TypeVar("_T")
 Entry = tuple[bytes, bytes, int]
 """A key, its value, and the id of its lease or 0."""
 
@@ -231,7 +230,7 @@ class EngineBackend(Backend):
     def _absent(self, what: str, hint: str) -> NotSupported:
         return NotSupported(f"{what} is not supported on {self.mode}://", hint=hint)
 
-    async def _repeating(self, attempt: Callable[[], Awaitable[_T]], deadline: float) -> _T:
+    async def _repeating[T](self, attempt: Callable[[], Awaitable[T]], deadline: float) -> T:
         """Call `attempt` until it no longer raises Again, which means that it has changed nothing."""
         backoff = self.deadlines.backoff()
         while True:

@@ -7,7 +7,6 @@ import time
 import types
 from collections.abc import Awaitable, Callable, Generator
 from threading import get_ident
-from typing import TypeVar
 
 from nokv.api.types import Timeout, timedelta
 from nokv.api.units import seconds
@@ -22,8 +21,6 @@ RETRY_S_MIN = 0.1
 After a shorter pause, the length of that pause is enough."""
 TIMER_SLACK_S = 0.01
 """Timeouts are rounded on the wire, so an attempt can time out this long before its deadline."""
-
-_T = TypeVar("_T")
 
 
 class Deadlines:
@@ -70,7 +67,7 @@ class Deadlines:
         return self.calls_begin_off_loop and self.loop_thread != get_ident()
 
     @types.coroutine
-    def on_loop(self) -> Generator[None, None, None]:
+    def on_loop(self) -> Generator[None]:
         """Move the rest of the call to the event loop, unless it runs there already.
 
         The bare `yield` returns control to `LoopThread.start_here`, which hands the coroutine to the event loop.
@@ -127,7 +124,7 @@ class Deadlines:
             raise cause
         raise self.too_late(cause) from cause
 
-    async def repeat(self, attempt: Callable[[], Awaitable[_T]], after: type[NoKVError], deadline: float) -> _T:
+    async def repeat[T](self, attempt: Callable[[], Awaitable[T]], after: type[NoKVError], deadline: float) -> T:
         """Return the result of `attempt()`, which is repeated after each error of the class `after`."""
         backoff = None
         while True:

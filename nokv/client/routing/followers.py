@@ -80,7 +80,7 @@ class FollowerReads:
         except asyncio.CancelledError:
             stream.forget(request.request_id)
             raise
-        except (Busy, Silent, StreamBroken):
+        except Busy, Silent, StreamBroken:
             self._start_cooldown(replica_id)
             return None
         if reply.error and error_of(reply):

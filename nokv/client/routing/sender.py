@@ -31,7 +31,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nokv._ext.base.scopes import current_rank
 from nokv._ext.cluster.calls import commands_to, timeout_ms
@@ -70,8 +70,7 @@ ANSWER_BYTES = 2 << 20
 READ_MISSES_BEFORE_ROUTE = 2
 """Minimum number of attempts that find no leader before a coordinator is asked for the route again."""
 
-_T = TypeVar("_T")
-_Act = Callable[[Route], Awaitable[_T]]
+type _Act[T] = Callable[[Route], Awaitable[T]]
 
 
 class LockResolver(Protocol):
@@ -170,11 +169,11 @@ class Sender:
                     at_once = await self.resolver.clear(locks, deadline, read_ts)
                 await self.deadlines.pause(backoff, deadline, outcomes.causes[0].cause, at_once=at_once)
 
-    async def at(
-        self, key: bytes, act: _Act[_T], deadline: float, *, before: bytes | None = None, read_ts: int = 0
-    ) -> _T:
+    async def at[T](
+        self, key: bytes, act: _Act[T], deadline: float, *, before: bytes | None = None, read_ts: int = 0
+    ) -> T:
         """Like `everywhere` for the region of one key. Return the result of `act(route)`."""
-        results: list[_T] = []
+        results: list[T] = []
 
         async def once(route: Route, _: list[int]) -> None:
             results.append(await act(route))

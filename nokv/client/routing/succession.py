@@ -119,7 +119,7 @@ class Succession:
         try:
             deadline = asyncio.get_running_loop().time() + ASK_S
             reply, _ = await self._pool.stream(address).submit(request, deadline=deadline)
-        except (Busy, Silent, StreamBroken):
+        except Busy, Silent, StreamBroken:
             return None
         # A store that answers is the leader itself. One that refuses may name the leader.
         if not reply.error or (error := error_of(reply)) is None:

@@ -14,7 +14,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv._ext.base.scopes import Scope
 from nokv.api.derived import run_async_transaction, run_transaction
@@ -30,8 +30,6 @@ from nokv.env.contention import KeyQueues, Turn
 from nokv.errors import AmbiguousTimestamp, Closed, Conflict
 
 __all__ = ["Attempts"]
-
-_T = TypeVar("_T")
 
 
 class Attempts:
@@ -66,17 +64,17 @@ class Attempts:
         self._isolation = isolation
         self._lazy = isolation != "snapshot" and backend.commits_by_value
 
-    def run(
+    def run[T](
         self,
-        function: Callable[[Any], _T],
+        function: Callable[[Any], T],
         begun: Callable[[AsyncClusterTransaction], Any],
         wait: Callable[[Coroutine[Any, Any, None]], None],
-    ) -> _T:
+    ) -> T:
         """Run `function` on the blocking transactions that `begun` makes from those of asyncio.
 
         `wait` runs a coroutine on the client's event loop."""
 
-        def attempt(txn: Any) -> _T:
+        def attempt(txn: Any) -> T:
             with self:
                 return function(txn)
 
@@ -94,10 +92,10 @@ class Attempts:
                     with contextlib.suppress(Closed):  # The claim has ended with the connections.
                         wait(self._claim.release())
 
-    async def run_async(self, function: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def run_async[T](self, function: Callable[[Any], Awaitable[T]]) -> T:
         """Like `run`, for a coroutine function and the transactions of asyncio."""
 
-        async def attempt(txn: Any) -> _T:
+        async def attempt(txn: Any) -> T:
             with self:
                 return await function(txn)
 

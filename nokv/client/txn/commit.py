@@ -39,7 +39,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from nokv._ext.cluster.calls import UNSURE
 from nokv.client.arguments import check_transaction_size, is_small
@@ -318,7 +318,7 @@ class Committer:
             if not may_have_all_locks or not self._committed_ts:
                 self._clean_up_with(self._settle())
                 raise
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await on_loop()
             self._clean_up_with(self._recover_and_settle())
             raise
@@ -365,7 +365,7 @@ class Committer:
         self._doubt.unsure = True
         try:
             status = await self._steps.decide(self._written_keys(), self._start_ts, deadline, expired=True)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self._clean_up_with(self._recover_and_settle())
             raise
         self._committed_ts = commit_ts_of(status)
@@ -404,7 +404,7 @@ class Committer:
             if self._committed_ts:  # the one-step commit had succeeded before the region was split
                 return
             committed = await self._commit_primary(min_commit_ts)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self._clean_up_with(self._settle())
             raise
         finally:
@@ -671,6 +671,5 @@ def _locked_key(error: NoKVError) -> bytes:
     """Return the key that a KeyLocked error is about."""
     assert isinstance(error, KeyLocked)
     assert isinstance(error.lock, tuple)
-    key: bytes
     key, _encoded_lock = error.lock
-    return key
+    return cast(bytes, key)

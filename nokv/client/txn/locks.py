@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from nokv._ext.cluster.command import pack_reads, pack_scan
 from nokv.client.routing.attempt import results_of
 from nokv.client.routing.routes import Route
@@ -34,9 +36,8 @@ async def scan_locks(sender: Sender, limit: int | None) -> list[tuple[bytes, Loc
         locks.extend((key, decode_lock(record)) for key, record in pairs)
         if not more:
             return route.region.end_key
-        last_key: bytes
         last_key, _ = pairs[-1]
-        return last_key + b"\0"  # the next possible key
+        return cast(bytes, last_key) + b"\0"  # the next possible key
 
     while True:
         deadline = sender.deadlines.deadline(None)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from nokv.api.types import Timeout
 from nokv.client.backend import Backend
@@ -23,10 +23,7 @@ LATE_S = 0.05
 """A request that ends this long after its deadline has been kept waiting by the program."""
 
 
-_T = TypeVar("_T")
-
-
-class FixedRead(Generic[_T]):
+class FixedRead[T]:
     """The one request that decides which state of the data a call sees.
 
     In a directory, `db.scan()` fixes what it sees at the call. Here the call cannot wait for the cluster, so `start`
@@ -40,7 +37,7 @@ class FixedRead(Generic[_T]):
     4. Fixed, with the result in `known`, or failed, with the reason in `_error`. Both are final.
     """
 
-    known: _T | None = None
+    known: T | None = None
     """The result, once it has arrived."""
     requested_s = 0.0
     """The time of `clock` at which the request was made."""
@@ -49,7 +46,7 @@ class FixedRead(Generic[_T]):
     _error: NoKVError | None = None
     _loop: asyncio.AbstractEventLoop | None = None  # the caller's running loop; without one, `start` does nothing
 
-    def __init__(self, backend: Backend, timeout_s: Timeout, take: Callable[[float], Awaitable[_T]]) -> None:
+    def __init__(self, backend: Backend, timeout_s: Timeout, take: Callable[[float], Awaitable[T]]) -> None:
         self._backend = backend
         self._timeout_s = timeout_s
         self._take = take
@@ -72,7 +69,7 @@ class FixedRead(Generic[_T]):
         if self.fix in self._backend.unfixed:
             self._task = asyncio.create_task(self.fix())
 
-    async def result(self) -> _T:
+    async def result(self) -> T:
         """Return the result, after waiting for it if necessary. A hold that has arrived earlier is kept from now on."""
         if self.known is None:
             self._backend.unfixed.pop(self.fix, None)  # a write that runs while the caller waits is concurrent
@@ -88,7 +85,7 @@ class FixedRead(Generic[_T]):
             await self._request()
         self._backend.unfixed.pop(self.fix, None)
 
-    async def _request(self) -> _T:
+    async def _request(self) -> T:
         """Make the request once. Concurrent and later callers get the same result, or the same error."""
         if self._lock is None:
             self._lock = asyncio.Lock()
@@ -104,7 +101,7 @@ class FixedRead(Generic[_T]):
                     raise
             return self.known
 
-    async def _ask(self, take: Callable[[float], Awaitable[_T]]) -> _T:
+    async def _ask(self, take: Callable[[float], Awaitable[T]]) -> T:
         """Call `take`. In the background, call it once more if the program has blocked the loop past its deadline."""
         deadlines = self._backend.deadlines
         self.requested_s = self.clock()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import partial
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from nokv.api.arguments import as_bytes, range_after, scan_range
 from nokv.api.typed_method import async_typed
@@ -27,8 +27,6 @@ __all__ = ["AsyncClusterSnapshot", "AsyncReads"]
 
 READ_AT_ONCE = 32_768
 """A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
-
-_D = TypeVar("_D")
 
 
 class AsyncReads:
@@ -50,9 +48,9 @@ class AsyncReads:
     @overload
     async def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
     @overload
-    async def get(
-        self, key: Buffer, default: _D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
-    ) -> bytes | _D: ...
+    async def get[D](
+        self, key: Buffer, default: D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
+    ) -> bytes | D: ...
     async def get(
         self, key: Buffer, default: Any = None, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> Any:
@@ -137,7 +135,7 @@ class AsyncReads:
         query = Query(self._space, scan_range(start, end, prefix), options, timeout_s, Sizing.WHOLE)
         return await self._unambiguous(lambda: Pages(self.backend, query, self._fixed_point()).count(), timeout_s)
 
-    async def _unambiguous(self, read: Callable[[], Awaitable[_D]], timeout_s: Timeout) -> _D:
+    async def _unambiguous[D](self, read: Callable[[], Awaitable[D]], timeout_s: Timeout) -> D:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""
         deadlines = self.backend.deadlines
         deadline = deadlines.deadline(timeout_s)

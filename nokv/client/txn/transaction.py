@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.pending import ABSENT, PendingWrites
@@ -57,8 +57,6 @@ RESTARTS_MAX = 2
 """Maximum number of restarts of a commit after conflicts that do not show the transaction's reads to be outdated."""
 REREAD_KEYS_MAX, REREAD_BYTES_MAX = 16, 16 << 10
 """A lazy transaction repeats its earlier reads in each request. Beyond these limits it takes a timestamp instead."""
-
-_D = TypeVar("_D")
 
 
 class AsyncClusterTransaction(AsyncTransactionMethods):
@@ -169,7 +167,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     @overload
     async def get(self, key: Buffer, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    async def get(self, key: Buffer, default: _D, *, family: FamilyLike = None) -> bytes | _D: ...
+    async def get[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`."""
         (value,) = await self.get_many([key], family=family)
@@ -502,7 +500,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 self._give_way(writes, reads)
             committing = self._commit_with_restarts(commit, reads, deadline)
             await (committing if pacing is None else pacing.commit(writes, committing))
-        except (Overloaded, Indeterminate):
+        except Overloaded, Indeterminate:
             self.backend.pace_transactions(writes)
             raise
         except Conflict:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, repeat
-from typing import TypeVar
 
 from nokv.client.arguments import Write
 from nokv.client.routing.deadlines import Deadlines
@@ -21,8 +20,6 @@ STEP_KEYS_MAX = 1024
 WAVE_KEYS_MAX = 16_384
 WAVE_BYTES_MAX = 16 << 20
 """A wave ends with the key or value that reaches this size."""
-
-_Wave = TypeVar("_Wave")
 
 
 def waves_of(items: Sequence[Write], weights: Iterable[int] = ()) -> list[range]:
@@ -50,7 +47,7 @@ class TimeLimit:
         """Grant the whole timeout again, because the work has advanced."""
         self.deadline = self._deadlines.now() + self._timeout_s
 
-    def each(self, waves: Sequence[_Wave]) -> Iterator[_Wave]:
+    def each[Wave](self, waves: Sequence[Wave]) -> Iterator[Wave]:
         """Yield the waves. If there are several, each gets the whole timeout, and so does the work after the last."""
         for wave in waves:
             if len(waves) > 1:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from nokv.env.stopwatch import Passed
 from nokv.pb import admin_pb2, diagnostics_pb2, meta_pb2
@@ -13,8 +12,6 @@ from nokv.rpc.region import Peer, PeerRole, Region
 from nokv.rpc.region_wire import peer_to_pb, region_from_pb, region_to_pb
 
 __all__ = ["Progress", "RegionDigest", "RegionStatus", "StoreCalls"]
-
-_Response = TypeVar("_Response")
 
 
 @dataclass(slots=True, frozen=True)
@@ -279,5 +276,5 @@ class StoreCalls:
         answer: admin_pb2.MembershipResponse = await self._call(method, request, timeout_s)
         return region_from_pb(answer.region)
 
-    async def _call(self, method: str, request: object, timeout_s: float | None = None) -> _Response:
+    async def _call[Response](self, method: str, request: object, timeout_s: float | None = None) -> Response:
         return await self._dispatcher.call(unary(method, request), timeout_s)

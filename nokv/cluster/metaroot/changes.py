@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.cluster.metaroot.ranges import RangeIndex
@@ -80,10 +80,6 @@ class Transition:
     target: Region | None = None
 
 
-_K = TypeVar("_K")
-_V = TypeVar("_V")
-
-
 class RegionCatalog(Protocol):
     """The part of `RootState` that region events use. Changes go through the methods, so that they can be undone."""
 
@@ -94,7 +90,7 @@ class RegionCatalog(Protocol):
     pending_ranges: dict[int, PendingRangeChange]
     finished: dict[str, FinishedTransition]
 
-    def put(self, mapping: dict[_K, _V], key: _K, value: _V) -> None: ...
+    def put[K, V](self, mapping: dict[K, V], key: K, value: V) -> None: ...
     def put_region(self, region: Region) -> None: ...
     def finish(self, transition_id: str, region_id: int, phase: TransitionPhase, revision: int) -> None: ...
 

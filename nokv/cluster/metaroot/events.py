@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum
-from typing import ClassVar, NamedTuple, TypeVar, dataclass_transform
+from typing import ClassVar, NamedTuple, dataclass_transform
 
 from nokv.cluster.multiraft.membership.decide import MemberEntry
 from nokv.rpc.region import Peer, Region, Store
@@ -180,14 +180,13 @@ class RootEvent:
 
 
 EVENT_CLASSES: dict[EventKind, type[RootEvent]] = {}
-_E = TypeVar("_E", bound=RootEvent)
 
 
 @dataclass_transform(frozen_default=True)
-def _event(kind: EventKind) -> Callable[[type[_E]], type[_E]]:
+def _event[E: RootEvent](kind: EventKind) -> Callable[[type[E]], type[E]]:
     """Make a frozen data class, and register it as the event of this kind."""
 
-    def register(declared: type[_E]) -> type[_E]:
+    def register(declared: type[E]) -> type[E]:
         declared.kind = kind
         event_class = dataclass(frozen=True, slots=True)(declared)
         EVENT_CLASSES[kind] = event_class

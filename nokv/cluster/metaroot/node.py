@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nokv.cluster.metaroot.events import RootEvent, RootRecord
 from nokv.cluster.metaroot.machine import REFUSALS, AppliedBatch, RootMachine
@@ -28,7 +28,6 @@ from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLea
 
 __all__ = ["LocalRoot", "RaftGroup", "RootNode"]
 
-T = TypeVar("T")
 
 PENDING_MAX = 4096
 """Maximum number of waiting appends, and of waiting barriers. Further callers get Busy."""
@@ -419,7 +418,7 @@ class LocalRoot:
     async def close(self) -> None:
         """Do nothing, because the node belongs to its server."""
 
-    async def _leading(self, call: Callable[[], Awaitable[T]], timeout_s: float | None, late: NoKVError) -> T:
+    async def _leading[T](self, call: Callable[[], Awaitable[T]], timeout_s: float | None, late: NoKVError) -> T:
         """Run `call`, retrying while the sole voter has not elected itself yet. Raise `late` on timeout."""
         try:
             async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):

@@ -40,7 +40,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import chain, pairwise
-from typing import TypeVar
 
 from nokv.cluster.metaroot import legacy
 from nokv.cluster.metaroot.changes import FINISHED_MAX, FinishedTransition, PendingPeerChange, PendingRangeChange
@@ -132,10 +131,6 @@ class Incarnation:
     def of(cls, number: int, token: str, *, lost: bool = False, drains: bool = False) -> Incarnation:
         """Return an incarnation that also has the facts which are encoded in its token."""
         return cls(number, token, lost or legacy.says_lost(token), drains or legacy.says_drains(token))
-
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 @dataclass(slots=True)
@@ -671,7 +666,7 @@ class RootState:
         return lease
 
     # -- mutations, each of which records its undo action --------------------------------------------------------------
-    def put(self, mapping: dict[_K, _V], key: _K, value: _V) -> None:
+    def put[K, V](self, mapping: dict[K, V], key: K, value: V) -> None:
         """Set an item in one of the state's collections."""
         if key in mapping:
             old = mapping[key]

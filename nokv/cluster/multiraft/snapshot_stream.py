@@ -187,7 +187,7 @@ class SnapshotStreams:
         return ack
 
     # -- receiving ----------------------------------------------------------------------------------------------------
-    async def serve(self, requests: AsyncIterator[Any], context: Any) -> AsyncGenerator[Any, None]:
+    async def serve(self, requests: AsyncIterator[Any], context: Any) -> AsyncGenerator[Any]:
         """Serve an InstallSnapshot call. It acknowledges once after the header and once after the last chunk."""
         staging: SnapshotStaging | None = None
         try:

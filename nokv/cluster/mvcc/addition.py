@@ -104,7 +104,7 @@ def _sum(key: bytes, stored: bytes, addends: Sequence[bytes], *, is_int64: bool)
             number = from_decimal(key, addend)
             added = Addition(number, lambda _, data: decode_int(data), encode_int) if is_int64 else addition(number)
             total, _ = added.apply(key, total)
-    except (UsageError, ValueError, TypeError, OverflowError):
+    except UsageError, ValueError, TypeError, OverflowError:
         return None
     return total
 

@@ -94,7 +94,7 @@ def decode_range(key: bytes, value: bytes) -> RangeRecord:
     try:
         tag, number, start_ts, commit_ts, ttl_ms, high_bytes = _VALUE.unpack_from(value)
         kind = RangeKind(number)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         raise _malformed(value) from None
     low = decode_key(key[:-_HASH_BYTES])
     body = value[_VALUE.size :]

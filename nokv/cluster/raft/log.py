@@ -198,7 +198,7 @@ class RaftLog:
     def term_or_zero(self, index: int) -> int:
         try:
             return self.term(index)
-        except (Compacted, LogUnavailable):
+        except Compacted, LogUnavailable:
             return 0
 
     def matches(self, index: int, term: int) -> bool:

@@ -387,7 +387,7 @@ class GarbageCollector:
                 self._delete_promoted(run, run.ranges[0])
             else:
                 self._remove_tombstones(run)
-        except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
+        except Busy, ReadOnly:  # The engine has no room for deletes now. The next sweep finds them again.
             self._abandon(run)
             return
         if run.ranges:
@@ -477,7 +477,7 @@ class GarbageCollector:
         if next_key is not None and found.collected_ts:
             try:
                 next_key = self._delete(run, next_key, delete_entries)
-            except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
+            except Busy, ReadOnly:  # The engine has no room for deletes now. The next sweep finds them again.
                 self._abandon(run)
                 return
         self._continue(run, next_key)

@@ -78,7 +78,7 @@ class PeerStores:
             writer.close()
         except ConnectionRefusedError:
             return False
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return None
         try:
             async with self.at(address) as store:

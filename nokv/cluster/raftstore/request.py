@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import ClassVar, Protocol, TypeVar
+from typing import ClassVar, Protocol
 
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import written_keys
@@ -48,7 +48,6 @@ Scan = tuple[bytes, bytes, int, int]
 ReadCommand = bytes | Scan
 Reply = Callable[["KvRequest", NoKVError | None, bytes, int], None]
 """A callback `reply(request, error, results, commit_ts)` that receives the answer to a request."""
-_RequestT = TypeVar("_RequestT", bound="KvRequest")
 
 
 def commands_for(region: Region, store_id: int, commands: bytes) -> RegionCommands:
@@ -256,7 +255,7 @@ class Replies:
             if not request.answered:
                 self.send(request, error)
 
-    def expire(self, waiting: list[_RequestT], now_ns: int, before: str) -> list[_RequestT]:
+    def expire[RequestT: KvRequest](self, waiting: list[RequestT], now_ns: int, before: str) -> list[RequestT]:
         """Refuse the requests whose deadline has passed, and return the others."""
         if not waiting:
             return waiting

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from nokv.cluster.raftstore.runtime import ThreadPool
 from nokv.env import Clock
@@ -22,8 +22,6 @@ __all__ = ["StoreTasks", "next_period", "outcome_of", "wait_until"]
 POLL_S = 0.005
 CLIENT_THREADS = 8
 """The threads of `ThreadPool.CLIENTS`. Every other pool has one, and does its work in order."""
-
-T = TypeVar("T")
 
 
 async def next_period(period_s: float) -> None:
@@ -43,7 +41,7 @@ async def wait_until(clock: Clock, condition: Callable[[], bool], timeout_s: flo
         await asyncio.sleep(POLL_S)
 
 
-async def outcome_of(start: Callable[[Callable[[BaseException | None, T | None], None]], object]) -> T:
+async def outcome_of[T](start: Callable[[Callable[[BaseException | None, T | None], None]], object]) -> T:
     """Call `start(done)`, and wait for it to call `done(error, result)`."""
     ended = asyncio.get_running_loop().create_future()
 
@@ -125,7 +123,7 @@ class StoreTasks:
         future.add_done_callback(finished)
         return future.exception
 
-    async def in_thread(self, work: Callable[[], T], pool: ThreadPool = ThreadPool.UPKEEP) -> T:
+    async def in_thread[T](self, work: Callable[[], T], pool: ThreadPool = ThreadPool.UPKEEP) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._pools[pool], work)
 
     # -- shutdown -----------------------------------------------------------------------------------------------------

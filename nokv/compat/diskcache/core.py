@@ -20,7 +20,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from nokv._ext.shared.cacheget import FrontCore
 from nokv.api.units import byte_count
@@ -74,7 +74,6 @@ __all__ = [
     "full_name",
 ]
 
-T = TypeVar("T")
 
 DEFAULT_SETTINGS: dict[str, Any] = {
     "statistics": 0,
@@ -633,7 +632,7 @@ class Cache(FrontCore):
         return store.write(add) if must_write else store.run(add)
 
     # -- the parts of these methods -----------------------------------------------------------------------------------
-    def _write(self, retry: bool, call: Callable[[native.Cache], T]) -> T:
+    def _write[T](self, retry: bool, call: Callable[[native.Cache], T]) -> T:
         """Return `call(cache)`. With `retry`, repeat it after a Timeout, which proves that it has written nothing."""
         while True:
             try:
@@ -642,7 +641,7 @@ class Cache(FrontCore):
                 if not (retry or self._patient):
                     raise
 
-    def _atomically(self, operation: Callable[[native.Cache], T], retry: bool = True) -> T:
+    def _atomically[T](self, operation: Callable[[native.Cache], T], retry: bool = True) -> T:
         """Return `operation(cache)`, and make its calls of this object one transaction. It may be repeated."""
 
         def run(view: native.Cache) -> T:

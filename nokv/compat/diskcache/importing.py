@@ -49,7 +49,7 @@ def _with_file(row: Row, folder: Path, filename: str) -> Row | None:
         return None
     try:
         return row._replace(value=path.read_bytes().decode() if row.mode == MODE_TEXT else path.read_bytes())
-    except (FileNotFoundError, UnicodeDecodeError):  # a miss in diskcache too
+    except FileNotFoundError, UnicodeDecodeError:  # a miss in diskcache too
         return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Literal, NoReturn, Protocol
+from typing import Any, Literal, NoReturn, Protocol, cast
 
 from nokv.api.arguments import successor
 from nokv.compat.plyvel.arguments import checked_bytes, flag, read_flags
@@ -34,10 +34,8 @@ def between(
     db: Owner, source: Any, low: bytes | None, high: bytes | None, include_low: bool, include_high: bool
 ) -> Position:
     """Return a bounded position on `source`, which is a database or a snapshot with either kind of order."""
-    position: Position
     if db._order is not None:  # an order by a comparator takes the bounds as they are
-        position = source.iterator(low, high, include_low, include_high)
-        return position
+        return cast(Position, source.iterator(low, high, include_low, include_high))
     # The engine's range includes its start and excludes its end. The key after any key is that key with a zero byte.
     low = low or b""
     if not include_low:
@@ -46,8 +44,7 @@ def between(
         high += b"\0"
     if high is not None and low > high:
         low = high  # reversed bounds are an empty range
-    position = source.iterator(low, high)
-    return position
+    return cast(Position, source.iterator(low, high))
 
 
 class Iterated:

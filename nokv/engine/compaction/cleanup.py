@@ -68,7 +68,7 @@ class Waste(NamedTuple):
     old: float = 0
     growth: float = 0
 
-    def plus(self, other: "Waste") -> "Waste":
+    def plus(self, other: Waste) -> Waste:
         return Waste(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
 
 

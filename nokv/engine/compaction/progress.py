@@ -130,7 +130,7 @@ class ProgressFile:
             )
             progress = Progress(step, record.lower, record.edit)
             return progress if self._fingerprint(progress, levels, values) == record.fingerprint else None
-        except (OSError, Corruption, NotSupported):  # the inputs are all there, so this must not fail an open
+        except OSError, Corruption, NotSupported:  # the inputs are all there, so this must not fail an open
             return None
 
     def remove(self) -> None:

@@ -128,7 +128,7 @@ def resembles_own(files: Files, path: str) -> bool:
     magic = TABLE_MAGIC if is_table else _magic(name) or b""
     start = -len(magic) if is_table else 0  # a table has its magic at the end
     found = read_part(files, path, start, len(magic)) or b""
-    equal_bytes = sum(map(operator.eq, found, magic))
+    equal_bytes = sum(map(operator.eq, found, magic, strict=False))
     return is_own(files, path) or equal_bytes >= max(len(magic) - DAMAGED_BYTES_MAX, 1)
 
 

@@ -69,7 +69,7 @@ def read_mode(path: str, files: Files) -> ModeRecord:
         return ModeRecord()
     try:
         data = files.read_file(name)
-    except (IsADirectoryError, FileNotFoundError):  # a folder, or a broken link
+    except IsADirectoryError, FileNotFoundError:  # a folder, or a broken link
         if not file_mode(files, name):  # a rollback has just removed it
             return ModeRecord()
         raise in_the_way(name) from None

@@ -6,7 +6,7 @@ field   = varint tag | varint length | that many bytes
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from nokv._ext.base.fields import FieldReader
 from nokv._ext.base.varint import varint
@@ -96,9 +96,10 @@ class VersionEdit:
     def __repr__(self) -> str:
         return f"VersionEdit({', '.join(f'{name}={value!r}' for name, value in vars(self).items())})"
 
-    def with_added(self, tables: list[FileMeta]) -> "VersionEdit":
+    def with_added(self, tables: list[FileMeta]) -> VersionEdit:
         """Return a copy of this edit that also adds `tables`."""
-        return VersionEdit(**vars(self) | {"added": self.added + tables})
+        fields: dict[str, Any] = {**vars(self), "added": self.added + tables}
+        return VersionEdit(**fields)
 
 
 def counted(data: bytes) -> bytes:

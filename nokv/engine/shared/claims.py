@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import struct
 import time
-from typing import Any
+from typing import Any, cast
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.shared.controlpage import ControlPage
@@ -106,9 +106,8 @@ class SharedClaims(Claims):
 
 
 def _page(db: Any) -> ControlPage:
-    page: ControlPage
     _, page = db._membership()
-    return page
+    return cast("ControlPage", page)
 
 
 def _size_of(keys: list[Range]) -> int:

@@ -446,7 +446,7 @@ class Folder:
         with collector_paused, contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._gate(DYING_S))
-            except (OSError, Busy, Locked, UsageError):
+            except OSError, Busy, Locked, UsageError:
                 locked = False
             else:
                 locked = True

@@ -84,7 +84,7 @@ def spawn_helper(setup: Setup, slot: int) -> bool:
         return False
     try:
         _run(python, setup, waiting=None, slot=slot)
-    except (OSError, RuntimeError):  # `start_helper` reports it
+    except OSError, RuntimeError:  # `start_helper` reports it
         return False
     return True
 

@@ -110,7 +110,7 @@ def connect(connection: socket.socket, folder: Folder) -> bool:
     try:
         with _address(folder) as address:
             connection.connect(address)
-    except (FileNotFoundError, ConnectionError, BlockingIOError, TimeoutError):
+    except FileNotFoundError, ConnectionError, BlockingIOError, TimeoutError:
         return False
     return True
 
@@ -203,7 +203,7 @@ class Server:
                 # Until `end`, this counts as a background thread, to which writers in this process hand the GIL.
                 gilhandoff.begin()
                 answer = encode("ok", self._answer(*request))
-            except (ConnectionError, EOFError):
+            except ConnectionError, EOFError:
                 raise
             except Exception as error:  # the member raises it
                 answer = encode_error(error)

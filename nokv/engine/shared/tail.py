@@ -190,7 +190,7 @@ class Tails:
                     raise Corruption(
                         "the log ends too early", path=self._setup.path, expected=target, found=tail.sequence
                     )
-            except (Corruption, FileNotFoundError):
+            except Corruption, FileNotFoundError:
                 # This is no error if the maintainer has flushed and freed a segment meanwhile.
                 failures = failures + 1 if self.manifest.read() is versions else 0
                 if failures >= ATTEMPTS_SURE:

@@ -71,7 +71,7 @@ class LsmOptions(NamedTuple):
             raise UsageError("option table_format must be 2, 3 or 4, or 0 for the default")
 
     @classmethod
-    def take(cls, options: MutableMapping[str, Any]) -> "LsmOptions":
+    def take(cls, options: MutableMapping[str, Any]) -> LsmOptions:
         """Remove the options of this class from `options`, check them, and return them."""
         taken = cls(**{name: options.pop(name) for name in cls._fields if name in options})
         taken.check()

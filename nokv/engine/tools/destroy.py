@@ -107,7 +107,7 @@ def _named_files(files: Files, path: str) -> set[str]:
 def _list(files: Files, path: str) -> list[str]:
     try:
         return files.listdir(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -629,7 +629,7 @@ class _Repair:
         """Return the name of the manifest that CURRENT names, or no name if it cannot be read."""
         try:
             return {read_current(self.files, f"{self.path}/{CURRENT}")}
-        except (FileNotFoundError, Corruption):
+        except FileNotFoundError, Corruption:
             return set()
 
     def _move_to_lost(self, name: str) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from nokv._ext.threads.process import QuietLock
 from nokv.engine.wal.found import NO_SPACE
@@ -25,7 +24,6 @@ from nokv.env.ports import Files
 
 __all__ = ["RESERVE_NAME", "Reserve"]
 
-T = TypeVar("T")
 
 RESERVE_NAME = "0000000000.free"  # no segment has this number
 PIECE_BYTES = 64 << 10  # the file grows and shrinks by multiples of this
@@ -81,7 +79,7 @@ class Reserve:
             if not self.step_bytes and not self._borrowers and self.room_bytes() >= SPARE_TIMES * self._delete_bytes:
                 self._resize(self._full_bytes())
 
-    def allocate_beside(self, size: int, allocate: Callable[[], T]) -> T:
+    def allocate_beside[T](self, size: int, allocate: Callable[[], T]) -> T:
         """Call `allocate`, which takes `size` bytes. Raise OSError instead if it would need a part of the reserve."""
         if self.step_bytes:
             is_held = self.fill()
@@ -114,7 +112,7 @@ class Reserve:
             self._resize(size)
 
     # -- using it -----------------------------------------------------------------------------------------------------
-    def spend(self, step: Callable[[], T]) -> T:
+    def spend[T](self, step: Callable[[], T]) -> T:
         """Run a step that is safe to repeat. While it fails for lack of space, release more of the reserve."""
         size = PIECE_BYTES
         while True:

@@ -33,7 +33,7 @@ Reply = Callable[[bytes | RpcError], None]
 
 Unary = Callable[[bytes, Caller, Reply], None]
 
-Stream = Callable[[AsyncIterator[bytes], Caller], AsyncGenerator[bytes, None]]
+Stream = Callable[[AsyncIterator[bytes], Caller], AsyncGenerator[bytes]]
 """A streaming method. It raises RpcError on failure, and the caller must close the generator."""
 
 

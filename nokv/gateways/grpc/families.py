@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
 from nokv.cluster.keyspace import FAMILIES_MAX, PLAIN_NAME
@@ -12,8 +12,6 @@ from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.errors import NotFound, UsageError
 
 __all__ = ["Families"]
-
-_T = TypeVar("_T")
 
 
 class Families:
@@ -49,7 +47,7 @@ class Families:
         handle = await self.find(name)
         return None if handle is self._store else handle
 
-    async def retrying(self, method: Callable[[Any], Awaitable[_T]], request: Any) -> _T:
+    async def retrying[T](self, method: Callable[[Any], Awaitable[T]], request: Any) -> T:
         """Return `method(request)`. Repeat it once after NotFound, because a family may have been created again."""
         try:
             return await method(request)

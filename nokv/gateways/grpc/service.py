@@ -135,7 +135,7 @@ class DataService:
         failed = await self._transactions.apply(request, {name: await self._families.argument(name) for name in names})
         return pb.TxnResponse(succeeded=not failed, failed_conditions=failed)
 
-    async def Scan(self, request: pb.ScanRequest) -> AsyncGenerator[pb.ScanResponse, None]:
+    async def Scan(self, request: pb.ScanRequest) -> AsyncGenerator[pb.ScanResponse]:
         # The protocol does not declare that every store's scan takes `values` and can be closed.
         family: Any = await self._families.find(request.family, cached=False)
         keys_only = request.keys_only
@@ -159,7 +159,7 @@ class DataService:
         if size:
             yield response
 
-    async def Watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def Watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         if len(request.prefix) > KEY_BYTES_LIMIT:  # It would match no key, and stay in memory as long as the watch.
             raise UsageError(f"a prefix has at most {KEY_BYTES_LIMIT:,} bytes, not {len(request.prefix):,}")
         family = await self._families.find(request.family, cached=False)

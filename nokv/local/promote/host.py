@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import nokv
 from nokv.admin.core.admin import Admin
@@ -189,9 +189,8 @@ def _own_host(coordinator: str) -> str:
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(split_address(coordinator))  # This only selects a route, and sends nothing.
-            host: str
             host, *_ = probe.getsockname()
-            return host
+            return cast(str, host)
     raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
 
 

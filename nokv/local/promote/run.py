@@ -28,7 +28,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, null
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.core.loop import is_interrupt
@@ -88,7 +88,6 @@ POLL_S = 0.05
 RETRY_S = 0.2
 PEER_IDS_PER_STORE = 100
 """A local cluster gives the replica on store N the peer id N * 100 + 1: 101, 201, 301 and so on."""
-_T = TypeVar("_T")
 
 
 async def promote(admin: Admin, job: MigrationRun, *, keep: bool = True) -> RunReport:
@@ -216,12 +215,12 @@ class MigrationRun:
             finally:
                 self._supervisor = None
 
-    async def retrying(self, operation: Callable[[], Awaitable[_T]]) -> _T:
+    async def retrying[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
         admin = self._cluster_admin
         earliest_end = admin.now_s() + admin.commit_s
 
-        async def attempt() -> _T:
+        async def attempt() -> T:
             try:
                 return await (operation() if self._supervisor is None else self._supervisor.attempt(operation))
             except (Unavailable, RetryError) as error:

@@ -84,7 +84,7 @@ class BlockingStream:
                 self._socket = socket.socket(family)
                 self._connect(sockaddr, host, context, headers, now + share_s)
                 return
-            except (OSError, StreamBroken):
+            except OSError, StreamBroken:
                 if tried == len(sockaddrs):
                     raise
 
@@ -135,7 +135,7 @@ class BlockingStream:
                 self._process(self._socket.recv(READ_BYTES), time.monotonic())
         except _WOULD_BLOCK:
             return self._broken is None and not self._core.closing
-        except (OSError, StreamBroken):
+        except OSError, StreamBroken:
             return False
 
     def hang_up(self) -> None:
@@ -189,7 +189,7 @@ class BlockingStream:
                     self._socket.sendall(memoryview(out)[sent:])
                 finally:
                     self._socket.setblocking(False)
-        except (ConnectionError, ssl.SSLEOFError):
+        except ConnectionError, ssl.SSLEOFError:
             # The server may have answered before it closed. Reads return that, and then fail.
             self._write_failed = True
 

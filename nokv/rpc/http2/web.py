@@ -48,7 +48,7 @@ class Response:
     status: int
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
-    more: AsyncGenerator[bytes, None] | None = None
+    more: AsyncGenerator[bytes] | None = None
     """The remaining pieces of a body of unknown length."""
 
     @classmethod

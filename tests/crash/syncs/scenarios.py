@@ -285,7 +285,7 @@ if __name__ == "__main__":
     os.umask(0o022)
     try:
         SCENARIOS[sys.argv[1]]()
-    except (nokv.NoKVError, OSError):
+    except nokv.NoKVError, OSError:
         traceback.print_exc()
         sys.exit(REPORTED)
     finally:

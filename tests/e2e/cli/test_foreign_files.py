@@ -280,7 +280,7 @@ class Trial:
 def describe(path: Path):
     try:
         found = path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     content = path.read_bytes() if stat.S_ISREG(found.st_mode) else None
     return found.st_ino, found.st_mode, found.st_uid, found.st_gid, content

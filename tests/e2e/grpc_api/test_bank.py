@@ -124,7 +124,7 @@ class Bank:
     def audit_by_python(self):
         try:
             return dict(zip(ACCOUNTS, self.db.get_many(ACCOUNTS), strict=True))
-        except (Unavailable, KeyLocked):
+        except Unavailable, KeyLocked:
             return None
 
     def transfer_by_python(self, keys, moved, _rng):

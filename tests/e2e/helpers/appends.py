@@ -34,7 +34,7 @@ def append(address: str, seed: int, path: str) -> None:
                 record["return"] = time.monotonic_ns()
             except Indeterminate:
                 pass
-            except (Unavailable, Conflict, KeyLocked):
+            except Unavailable, Conflict, KeyLocked:
                 record["failed"] = True
             out.write(json.dumps(record) + "\n")
 

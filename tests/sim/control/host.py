@@ -20,13 +20,12 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from math import ceil
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.testing.files import CrashPoint
 
 __all__ = ["Life", "SimClock", "VirtualHandle", "VirtualLoop"]
 
-T = TypeVar("T")
 _LIFE: contextvars.ContextVar[Life] = contextvars.ContextVar("life")
 THREAD_HOP_NS = 1_000_000
 """The simulated delay of a call on another thread."""
@@ -200,7 +199,7 @@ class VirtualLoop:
     def requeue(self, handles: list[VirtualHandle]) -> None:
         self._ready.extend(handles)
 
-    def run(self, work: Coroutine[Any, Any, T], seconds: float) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], seconds: float) -> T:
         """Run `work` and cancel the remaining tasks, like `asyncio.run`. Raise TimeoutError after `seconds`."""
         with self.running():
             try:
@@ -211,7 +210,7 @@ class VirtualLoop:
                         task.cancel()
                     self._result_of(asyncio.gather(*tasks, return_exceptions=True), seconds)
 
-    def _result_of(self, future: asyncio.Future[T], seconds: float) -> T:
+    def _result_of[T](self, future: asyncio.Future[T], seconds: float) -> T:
         if not self.run_until(self.now_ns + ceil(seconds * 1e9), future.done):
             raise TimeoutError(f"{future!r} has not ended after {seconds:g} s of virtual time")
         return future.result()

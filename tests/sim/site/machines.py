@@ -193,7 +193,7 @@ class SimMachine:
     def supervise(self) -> None:
         node = self.coordinator.node
         is_current = self.coordinator.running and node is not None and node.follower.catch_up() is CatchUp.CURRENT
-        if is_current and (truth := node.view.truth).cluster_id:  # An empty log has no id, and teaches a folder nothing.
+        if is_current and (truth := node.view.truth).cluster_id:  # A folder learns nothing from an empty log.
             self._cluster_id = truth.cluster_id
             self._known_roots = {number: root.address for number, root in truth.roots.items() if root.address}
             own = truth.stores.get(self.number)

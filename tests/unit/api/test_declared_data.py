@@ -5,13 +5,13 @@ import threading
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Annotated, Any, Generic, NamedTuple, NewType, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, NewType, TypeAliasType, TypeVar
 
 import msgspec
 import numpy
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 import nokv
 
@@ -45,7 +45,7 @@ class Tagged(TypedDict):
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box(Generic[T]):  # noqa: UP046
     content: T
 
 
@@ -84,7 +84,7 @@ def test_its_items_must_still_come_back(stored, kind, value):
         stored(kind, value)
 
 
-class Measurement(pydantic.BaseModel, Generic[T], extra="allow"):
+class Measurement(pydantic.BaseModel, Generic[T], extra="allow"):  # noqa: UP046
     at: datetime = AT
     vector: Vector | None = None
     levels: dict[str, list[TypeAliasType("Level", Rounded)]] = {}

@@ -144,7 +144,7 @@ def random_part(rng, kind):
 def outcome(function, argument):
     try:
         return repr(function(argument))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return "refused"
 
 

@@ -714,7 +714,7 @@ def test_every_kept_second_restores_while_prunes_run(data, place, monkeypatch):
                 try:
                     assert restored(place, at) == moments[at]
                     checked += 1
-                except (NotFound, Corruption):
+                except NotFound, Corruption:
                     assert physical_ms(at) < time.time() * 1000 - 2000
         finally:
             is_done.set()

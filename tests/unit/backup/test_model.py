@@ -179,7 +179,7 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
                 damaged = list(read_catalog(FolderStorage(str(place))).damaged)
                 given_up.update(damaged)
                 prune(process(depth), keep_last=rng.randrange(1, 4), remove=damaged)
-        except (Killed, PreconditionFailed, nokv.NotFound, Corruption, FileNotFoundError):
+        except Killed, PreconditionFailed, nokv.NotFound, Corruption, FileNotFoundError:
             pass  # nothing was reported; the checks below show that nothing was lost either
 
     with nokv.open(tmp_path / "db", value_file_threshold=1000) as db:

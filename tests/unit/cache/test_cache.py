@@ -257,7 +257,7 @@ def test_django_under_gunicorn_while_workers_are_killed(tmp_path):
                     connection.request("GET", "/", headers=headers)
                     response = connection.getresponse()
                     body = response.read()
-                except (ConnectionError, http.client.IncompleteRead):  # its worker was killed
+                except ConnectionError, http.client.IncompleteRead:  # its worker was killed
                     continue
             assert response.status == 200
             pid, count, total = map(int, body.split())

@@ -556,5 +556,5 @@ def test_decoders_take_anything(key: bytes, value: bytes) -> None:
     for record in (value, order.MAGIC + value):
         try:
             assert record == order.MAGIC + b"\x01" + order.decode_name(record)
-        except (Corruption, NotSupported):
+        except Corruption, NotSupported:
             assert record[: len(order.MAGIC) + 1] != order.MAGIC + b"\x01"

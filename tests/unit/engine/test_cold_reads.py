@@ -416,7 +416,7 @@ def test_on_a_slow_file_system_get_many_waits_a_fifth_as_often_as_gets(tmp_path)
     with contextlib.ExitStack() as stack:
         try:
             rounds = stack.enter_context(slow_file(path))
-        except (PermissionError, FileNotFoundError):
+        except PermissionError, FileNotFoundError:
             pytest.skip("this process cannot mount FUSE")
         db = stack.enter_context(nokv.open(tmp_path, read_only=True))
         assert db.get(b"00050") == data[b"00050"]  # reads the filter

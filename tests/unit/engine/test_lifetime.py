@@ -165,5 +165,5 @@ def test_hostile_bytes_end_in_typed_errors(seed: int) -> None:
                 bad[-4:] = crc32c(bytes(bad[:-4])).to_bytes(4, "little")  # past the checksum, into the parser
             try:
                 parse(bytes(bad))
-            except (Corruption, UsageError):
+            except Corruption, UsageError:
                 pass

@@ -102,7 +102,7 @@ def test_damaged_edits_do_not_crash_the_parser(edit: VersionEdit, data: st.DataO
     payload[data.draw(st.integers(0, len(payload) - 1))] ^= data.draw(st.integers(1, 255))
     try:
         decode_edit(bytes(payload))
-    except (Corruption, NotSupported):
+    except Corruption, NotSupported:
         pass
 
 

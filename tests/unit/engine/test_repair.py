@@ -124,7 +124,7 @@ def test_checkpoint_crash_leaves_all_or_nothing() -> None:
         try:
             found = dict(nokv.open("copy", create=False, files=after, executor=StepExecutor()).scan())
             assert found == {b"a": b"1", b"b": b"2", b"c": b"3"}, at
-        except (nokv.NotFound, nokv.Corruption):
+        except nokv.NotFound, nokv.Corruption:
             assert not done, at
         if done:
             break

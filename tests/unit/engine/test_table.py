@@ -498,7 +498,7 @@ def test_hostile_blocks_with_right_checksums_never_crash(codec: str, changes: li
                 table.get(key)
             except Corruption as error:
                 assert error.path == "t.sst"
-    except (Corruption, NotSupported):
+    except Corruption, NotSupported:
         pass
 
 

@@ -398,7 +398,7 @@ WHOLE = made_file()
 def walk(data: bytes) -> list[Any]:
     try:
         return list(ValueFile(data, "f").records(check=True))
-    except (nokv.Corruption, nokv.NotSupported):
+    except nokv.Corruption, nokv.NotSupported:
         return []
 
 

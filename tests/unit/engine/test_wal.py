@@ -219,7 +219,7 @@ def test_any_bytes_are_refused_or_read(junk: bytes, seed: int) -> None:
 
     try:
         recover(with_bytes(files, path, paste), "wal")
-    except (nokv.Corruption, nokv.NotSupported):
+    except nokv.Corruption, nokv.NotSupported:
         pass
 
 

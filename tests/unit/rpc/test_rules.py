@@ -86,7 +86,7 @@ async def scripted(
             writer.write(hello)
             while True:
                 writer.write(react(*await next_frame(reader)))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:

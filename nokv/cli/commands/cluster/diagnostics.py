@@ -15,7 +15,7 @@ import math
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import click
 
@@ -59,10 +59,8 @@ OLD_SNAPSHOT_MS = 120_000
 """`blockers` says how to release a snapshot that is older than this. Even a healthy watcher has an old position."""
 _HOLD_NAMES = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
 
-_Report = TypeVar("_Report", bound=Mapping[str, object])
 
-
-def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> _Report:
+def _survey[Report: Mapping[str, object]](target: Target, collect: Callable[[Survey], Awaitable[Report]]) -> Report:
     """Collect a report. A local cluster's description supplies the addresses if no coordinator answers."""
     from nokv.admin.maintenance.diagnostics import survey
 
@@ -322,7 +320,7 @@ def _elections_text(report: Elections, limit: int) -> str:
 
 
 # -- output -----------------------------------------------------------------------------------------------------------
-def _emit(kind: str, report: _Report, output: str, human: Callable[[_Report], str]) -> None:
+def _emit[Report: Mapping[str, object]](kind: str, report: Report, output: str, human: Callable[[Report], str]) -> None:
     """Print a report after the processes that it lacks, and raise Unavailable if there are any.
 
     In JSON, each raw key becomes a family and a key."""

@@ -22,7 +22,7 @@ import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 from click.core import ParameterSource
@@ -72,7 +72,6 @@ COMMANDS = {
 DESCRIPTION = "cluster.json"
 LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed", "no_tls"})
 """The options of `up` that a folder with only a part of a cluster refuses."""
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def _is_described(directory: str = ".") -> bool:
@@ -80,7 +79,7 @@ def _is_described(directory: str = ".") -> bool:
     return Path(directory, DESCRIPTION).exists()
 
 
-def dir_option(function: _F) -> _F:
+def dir_option[F: Callable[..., Any]](function: F) -> F:
     """Add the options that name a local cluster. The command receives `directory`, by default the current one."""
 
     @functools.wraps(function)
@@ -89,7 +88,7 @@ def dir_option(function: _F) -> _F:
             raise UsageError("no cluster was named", hint="--db DIR, or run this inside the cluster's directory")
         return function(*args, directory=directory or ".", **given)
 
-    return cast(_F, db_option("directory", note="The default is the current directory.")(collect))
+    return cast(F, db_option("directory", note="The default is the current directory.")(collect))
 
 
 @click.group(cls=LazyGroup, lazy=COMMANDS)

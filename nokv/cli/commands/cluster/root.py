@@ -12,7 +12,7 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import click
 
@@ -39,7 +39,6 @@ COMMANDS = {
     "audit": (".cluster.root:audit", "Check the lease's four guarantees against the log."),
     "transitions": (".cluster.root:transitions", "List region changes and their outcomes."),
 }
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 @click.group(cls=LazyGroup, lazy=COMMANDS)
@@ -47,7 +46,7 @@ def root() -> None:
     """Inspect the meta-root, which keeps the cluster metadata in a replicated log, and change its members."""
 
 
-def root_options(function: _F, *, stopped: bool = False) -> _F:
+def root_options[F: Callable[..., Any]](function: F, *, stopped: bool = False) -> F:
     """Add the options that name the meta-root. The command receives `addresses`, those of its running members.
 
     With `stopped`, the target may be the directory of a stopped member. The command then also receives `workdir`.
@@ -65,10 +64,10 @@ def root_options(function: _F, *, stopped: bool = False) -> _F:
     addr = click.option("--addr", multiple=True, metavar="HOST:PORT", help=text)
     kinds = ("workdir", "directory", "coordinator") if stopped else ("directory", "coordinator")
     note = "A database directory must be that of a stopped meta-root." if stopped else ""
-    return cast(_F, db_option(*kinds, unless=("addr",), note=note)(addr(tls_option(collect))))
+    return cast(F, db_option(*kinds, unless=("addr",), note=note)(addr(tls_option(collect))))
 
 
-def _running_or_stopped(function: _F) -> _F:
+def _running_or_stopped[F: Callable[..., Any]](function: F) -> F:
     return root_options(function, stopped=True)
 
 

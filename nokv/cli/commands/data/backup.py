@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 __all__ = ["backup", "create", "digest", "keygen", "list_", "mark", "metrics", "prune", "rekey", "restore", "verify"]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 COMMANDS = {
     "create": (".data.backup:create", "Back up a directory or a running cluster."),
@@ -54,7 +53,7 @@ COMMANDS = {
 }
 
 
-def repository_argument(function: _F) -> _F:
+def repository_argument[F: Callable[..., Any]](function: F) -> F:
     """Add REPOSITORY and --key-file. The command receives the open storage as `repository`."""
 
     @wraps(function)
@@ -65,7 +64,7 @@ def repository_argument(function: _F) -> _F:
 
     text = "The key of an encrypted repository. With it, a new repository is encrypted.  [env: NOKV_BACKUP_KEY_FILE]"
     key_option = click.option("--key-file", type=click.Path(), metavar="FILE", help=text)
-    return cast(_F, click.argument("repository", type=click.Path())(key_option(unlock)))
+    return cast(F, click.argument("repository", type=click.Path())(key_option(unlock)))
 
 
 must_exist_option = click.option(
@@ -129,7 +128,8 @@ def create(
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
     with ProgressLine() as line:
-        options = _reporting(line, "backing up") | {"full": full, "source": source, "must_exist": must_exist}
+        options = _reporting(line, "backing up")
+        options.update(full=full, source=source, must_exist=must_exist)
         if target.workdir is None:
             done = create_from_cluster(
                 target.coordinators, repository, at=timestamp or 0, tls_dir=current_tls_dir(), **options
@@ -367,8 +367,8 @@ def restore(
 
     # 4. Restore it.
     with ProgressLine() as line:
-        options = _reporting(line, "reading") | {"stages": line.update}
-        restore_point(repository, point, data_dir, bump_revision=bump_revision, **options)
+        options = _reporting(line, "reading")
+        restore_point(repository, point, data_dir, bump_revision=bump_revision, stages=line.update, **options)
     payload = {**_row(point.backup), "workdir": data_dir, "restored": True, "data_ms": point.data_ms}
     text = f"{destination} holds backup {payload['id']}"
     if point.links:

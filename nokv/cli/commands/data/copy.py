@@ -202,10 +202,10 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
             note(f"if this copy is interrupted, resume with --at {timestamp} ({error})")
         try:
             changes, digest = job.run(writing, replace=replace)
-        except (KeyboardInterrupt, Unavailable):
+        except KeyboardInterrupt, Unavailable:
             line.say(f"{target.name} may be incomplete; the same command resumes it")
             raise
-        except (NotSupported, UsageError):
+        except NotSupported, UsageError:
             marker.remove()  # the target refuses a row of this snapshot, so the next copy must read a new one
             raise
         marker.remove()

@@ -377,7 +377,7 @@ def _ttl_text(payload: dict[str, Any]) -> str:
     left = f"{payload['ttl_ms'] / 1000:.1f}s"
     try:
         return f"{left}  (expires {datetime.fromtimestamp(payload['expires_at_ms'] / 1000):%Y-%m-%d %H:%M:%S})"
-    except (ValueError, OverflowError):  # after the year 9999
+    except ValueError, OverflowError:  # after the year 9999
         return left
 
 

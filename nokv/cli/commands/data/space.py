@@ -223,7 +223,7 @@ def _numbers(row: Row, *, exact: bool) -> list[str]:
 def _aligned(cells: list[list[str]]) -> list[list[str]]:
     """Align all columns but the first to the right."""
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return [[row[0], *map(str.rjust, row[1:], widths[1:])] for row in cells]
+    return [[row[0], *map(str.rjust, row[1:], widths[1:], strict=True)] for row in cells]
 
 
 def _families_text(payload: Row) -> str:

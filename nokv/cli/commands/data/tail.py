@@ -66,7 +66,7 @@ def tail(prefix: str, target: Target, limit: int, timeout_s: float, output: str)
                 click.echo(_line(change) if output == "table" else _document(change))
 
 
-def _changes(watch: Callable[[], Watcher], title: str) -> Generator[Change, None, None]:
+def _changes(watch: Callable[[], Watcher], title: str) -> Generator[Change]:
     """Yield the changes. After a gap, a terminal gets a warning and the newer changes, and a program gets the error."""
     while True:
         try:

@@ -81,7 +81,7 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, value: str | None) -
     try:
         name = codecs.lookup(value).name
         b"a".decode(name, "ignore")  # rejects Python's bytes-to-bytes codecs
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise UsageError(
             f"unknown encoding {value!r}", hint="for example utf-8, utf-16-le, cp1252, shift_jis"
         ) from None

@@ -16,7 +16,7 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -64,7 +64,6 @@ COMMANDS = {
         "Copy a cluster, or a stopped store, into a standalone directory.",
     ),
 }
-_F = TypeVar("_F", bound=Callable[..., Any])
 leave_option = click.option(
     "--leave-behind",
     "leave_behind",
@@ -227,7 +226,7 @@ def recorded_coordinators(workdir: str | None) -> str:
     return "COORDINATOR"
 
 
-def rollout_options(function: _F) -> _F:
+def rollout_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options of a command that changes a region's replicas. `addr` is looked up if it was not given."""
 
     @functools.wraps(function)
@@ -252,7 +251,7 @@ def rollout_options(function: _F) -> _F:
         tls_option,
         output_option,
     )
-    return cast(_F, add_options(collect))
+    return cast(F, add_options(collect))
 
 
 def _store_of(region_id: int, coordinators: list[str]) -> str:
@@ -383,7 +382,7 @@ def _dry_run_text(payload: Mapping[str, object]) -> str:
     return f"would do: {payload['effect']}\nwould run: {payload['command']}"
 
 
-def peer_options(peer_help: str) -> Callable[[_F], _F]:
+def peer_options[F: Callable[..., Any]](peer_help: str) -> Callable[[F], F]:
     """Add the options of a command that concerns one replica."""
     text = "Also confirm the result with that peer's store, at this address."
     return combined(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -21,10 +21,8 @@ __all__ = [
     "peer_option",
 ]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
-
-def _file_option(flag: str, text: str) -> Callable[[_F], _F]:
+def _file_option[F: Callable[..., Any]](flag: str, text: str) -> Callable[[F], F]:
     return click.option(flag, type=click.Path(), help=text)
 
 

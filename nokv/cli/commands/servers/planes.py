@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from dataclasses import fields
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
 
 __all__ = ["coordinator", "meta_root", "serve"]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 Settle = Callable[[str, str | None], DaemonOptions]
 """The function `settle(addr, workdir)` that a server's command receives. See `server_options`."""
@@ -66,7 +65,7 @@ ENGINE_LIMITS = ("write_buffer_bytes", "wal_segment_bytes")
 """The names in NOKV_STORE_OPTIONS that are options of the engine. All others are fields of `StoreOptions`."""
 
 
-def server_options(function: _F) -> _F:
+def server_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that all three servers share.
 
     The command receives `topology`, `advertise_addr`, `cluster_id`, and a function `settle(addr, workdir)` that builds
@@ -118,7 +117,7 @@ def server_options(function: _F) -> _F:
         limit_options,
         metrics_option,
     )
-    return cast(_F, add_options(collect))
+    return cast(F, add_options(collect))
 
 
 contact_option = click.option(
@@ -130,7 +129,7 @@ contact_option = click.option(
 )
 
 
-def tick_option(flag: str) -> Callable[[_F], _F]:
+def tick_option[F: Callable[..., Any]](flag: str) -> Callable[[F], F]:
     text = "Length of a Raft tick, in milliseconds."
     return click.option(flag, "tick_ms", type=click.IntRange(1), default=50, show_default=True, help=text)
 

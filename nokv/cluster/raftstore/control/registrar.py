@@ -97,7 +97,7 @@ class Registrar:
         try:
             async with asyncio.timeout(2 * CONTROL_TIMEOUT_S):
                 await claim.attempt()
-        except (MemberRefused, WrongCluster):
+        except MemberRefused, WrongCluster:
             raise
         except (NoKVError, TimeoutError) as error:
             heartbeats.last_error = str(error) or type(error).__name__

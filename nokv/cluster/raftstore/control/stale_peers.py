@@ -131,7 +131,7 @@ class StalePeerChecker:
         try:
             found, _leader = await self._peers.leader_of(address, peer.region_id)
             end = await self._peers.end_of(address, peer.region_id) if found is None else None
-        except (NoKVError, ValueError):
+        except NoKVError, ValueError:
             return  # another store may know, and the next round asks again
         if found is None and end is None:
             unknown_at.append(address)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from nokv.cluster.control import StoreOperation
@@ -30,7 +29,6 @@ from nokv.rpc.region import Peer, PeerRole, Region
 __all__ = ["MemberChanges"]
 
 HEARD_POLL_S = 0.1
-_T = TypeVar("_T")
 
 
 def _now() -> float:
@@ -145,7 +143,7 @@ class MemberChanges:
                 case "remove-peer" if peer is not None and peer.peer_id == peer_id:
                     await self.remove(region_id, peer_id, reason=operation.reason)
 
-    async def heard(self, ask: Callable[[], _T], timeout_s: float) -> _T:
+    async def heard[T](self, ask: Callable[[], T], timeout_s: float) -> T:
         """Return `ask()`. While it raises MembersMissing, retry for a short time.
 
         A new leader needs that time until it has heard from the other members.

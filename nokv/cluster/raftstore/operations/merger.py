@@ -88,7 +88,7 @@ class Merger:
             try:
                 await self._lead(source_id)
                 return self._topology.plan_merge(target_id, source_id)
-            except (MembersMissing, Busy):
+            except MembersMissing, Busy:
                 if loop.time() >= deadline:
                     raise
             await asyncio.sleep(RETRY_S)

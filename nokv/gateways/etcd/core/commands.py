@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import IntEnum
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -16,7 +16,6 @@ from nokv.errors import Corruption, NotSupported
 
 __all__ = ["Command", "Op", "Proposal", "arguments", "decode", "encode"]
 
-T = TypeVar("T")
 FORMAT = 1
 _VERSION = bytes([FORMAT])
 _encode = msgspec.msgpack.Encoder().encode
@@ -92,7 +91,7 @@ def _decoder(kind: type) -> Callable[[memoryview], Any]:
     return msgspec.msgpack.Decoder(kind).decode
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode the output of `encode` as `kind`. Raises Corruption, or NotSupported for a newer format."""
     if not data or data[0] < FORMAT:
         raise Corruption("an etcd record has no format version")

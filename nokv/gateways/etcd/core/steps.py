@@ -8,19 +8,17 @@ points as a real server.
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TypeVar
 
 __all__ = ["BYTES_PER_UNIT", "NEEDS_DISK", "Steps", "advance", "complete"]
 
-T = TypeVar("T")
-Steps = Generator[int, None, T]
+type Steps[T] = Generator[int, None, T]
 
 BYTES_PER_UNIT = 2048
 NEEDS_DISK = 1 << 60
 """A cost that ends any slice, so that the work can move to a thread that may wait for the disk, or back."""
 
 
-def advance(steps: Steps[T], budget: int) -> T | None:
+def advance[T](steps: Steps[T], budget: int) -> T | None:
     """Run the work until it has cost `budget`. Return its result, or None if it has not finished."""
     try:
         while budget > 0:
@@ -31,7 +29,7 @@ def advance(steps: Steps[T], budget: int) -> T | None:
     return None
 
 
-def complete(steps: Steps[T]) -> T:
+def complete[T](steps: Steps[T]) -> T:
     """Run the work to its end without a pause, and return its result."""
     try:
         while True:

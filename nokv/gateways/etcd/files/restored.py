@@ -46,7 +46,7 @@ def restored_members(workdir: str) -> list[tuple[str, str]]:
                 change = _fields(entry[_ENTRY_DATA])
                 member = json.loads(change[_CHANGE_MEMBER])
                 members += [(str(member["name"]), str(url)) for url in member["peerURLs"]]
-    except (DecodeError, KeyError, TypeError, ValueError):  # A restore writes no such log.
+    except DecodeError, KeyError, TypeError, ValueError:  # A restore writes no such log.
         return []
     return members
 

@@ -23,7 +23,7 @@ def add_election(services: Services) -> None:
     add_method(services, "Resign", _resign)
 
 
-async def _campaign(session: Session, request: pb.CampaignRequest) -> AsyncGenerator[pb.CampaignResponse, None]:
+async def _campaign(session: Session, request: pb.CampaignRequest) -> AsyncGenerator[pb.CampaignResponse]:
     first = await session.become_first(request.name, request.lease, request.value)
     if first is None:
         raise RpcError(StatusCode.UNKNOWN, NOT_LEADER)
@@ -37,7 +37,7 @@ def _leader_of(request: pb.ProclaimRequest | pb.ResignRequest) -> pb.LeaderKey:
     return request.leader
 
 
-async def _proclaim(session: Session, request: pb.ProclaimRequest) -> AsyncGenerator[pb.ProclaimResponse, None]:
+async def _proclaim(session: Session, request: pb.ProclaimRequest) -> AsyncGenerator[pb.ProclaimResponse]:
     leader = _leader_of(request)
     put = pb.PutRequest(key=leader.key, value=request.value, ignore_lease=True)
     done = await session.call("Txn", if_created(leader.key, leader.rev, request_put=put))
@@ -46,21 +46,21 @@ async def _proclaim(session: Session, request: pb.ProclaimRequest) -> AsyncGener
     yield pb.ProclaimResponse(header=done.header)
 
 
-async def _resign(session: Session, request: pb.ResignRequest) -> AsyncGenerator[pb.ResignResponse, None]:
+async def _resign(session: Session, request: pb.ResignRequest) -> AsyncGenerator[pb.ResignResponse]:
     leader = _leader_of(request)
     delete = pb.DeleteRangeRequest(key=leader.key)
     done = await session.call("Txn", if_created(leader.key, leader.rev, request_delete_range=delete))
     yield pb.ResignResponse(header=done.header)
 
 
-async def _leader(session: Session, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def _leader(session: Session, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse]:
     first = await session.contender(request.name)
     if not first.kvs:
         raise RpcError(StatusCode.UNKNOWN, "election: no leader")
     yield pb.LeaderResponse(header=first.header, kv=first.kvs[0])
 
 
-async def _observe(session: Session, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def _observe(session: Session, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse]:
     """Send the present leader, each value that it proclaims, and then the same for each of its successors."""
     while True:
         first = await session.contender(request.name)

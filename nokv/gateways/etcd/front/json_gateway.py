@@ -121,7 +121,7 @@ async def _as_json(method: EtcdMethod, data: bytes) -> bytes:
     return convert(_encode) if len(data) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert, _encode_in_pieces)
 
 
-async def _lines(method: EtcdMethod, answers: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def _lines(method: EtcdMethod, answers: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Yield a line for each response of a stream, and a last one for its error, as grpc-gateway does."""
     try:
         async with aclosing(answers):
@@ -173,7 +173,7 @@ def _known_fields(message: Any, value: Any) -> dict[str, Any]:
             try:
                 inner = re.sub("[\r\n]", "", inner)  # The base64 program wraps its lines.
                 base64.b64decode(inner, validate=True)
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise ValueError(f"illegal base64 data in the field {field.name}") from None
         elif field.enum_type is not None and not all(map(_may_be_enum, inner if isinstance(inner, list) else [inner])):
             raise ValueError(f"unknown value in the field {field.name}")

@@ -17,7 +17,7 @@ def add_lock(services: Services) -> None:
     add_method(services, "Unlock", _unlock)
 
 
-async def _lock(session: Session, request: pb.LockRequest) -> AsyncGenerator[pb.LockResponse, None]:
+async def _lock(session: Session, request: pb.LockRequest) -> AsyncGenerator[pb.LockResponse]:
     first = await session.become_first(request.name, request.lease, b"")
     if first is None:
         raise RpcError(StatusCode.UNKNOWN, "mutex: session is expired")
@@ -25,6 +25,6 @@ async def _lock(session: Session, request: pb.LockRequest) -> AsyncGenerator[pb.
     yield pb.LockResponse(header=header, key=owner.key)
 
 
-async def _unlock(session: Session, request: pb.UnlockRequest) -> AsyncGenerator[pb.UnlockResponse, None]:
+async def _unlock(session: Session, request: pb.UnlockRequest) -> AsyncGenerator[pb.UnlockResponse]:
     deleted = await session.call("DeleteRange", pb.DeleteRangeRequest(key=request.key))
     yield pb.UnlockResponse(header=deleted.header)

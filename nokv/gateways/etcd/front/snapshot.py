@@ -33,7 +33,7 @@ class SnapshotService:
     def register(self) -> None:
         self._gate.add_stream("Snapshot", self.snapshot)
 
-    async def snapshot(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes, None]:
+    async def snapshot(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes]:
         user = await self._gate.admit(caller, admin=True)
         if self._calls.locked():
             raise errors.TOO_MANY_REQUESTS()

@@ -34,13 +34,13 @@ async def each(*requests: bytes) -> AsyncIterator[bytes]:
         yield request
 
 
-def add_method(services: Services, name: str, answers: Callable[[Session, Any], AsyncGenerator[Any, None]]) -> None:
+def add_method(services: Services, name: str, answers: Callable[[Session, Any], AsyncGenerator[Any]]) -> None:
     """Register `answers` as a method. Even a unary one is served as a stream, so that it is cancelled with its call."""
 
-    async def stream(requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes, None]:
+    async def stream(requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes]:
         try:
             request = METHODS[name].request.FromString(await anext(requests))
-        except (DecodeError, StopAsyncIteration):
+        except DecodeError, StopAsyncIteration:
             raise RpcError(StatusCode.INTERNAL, "the request is missing or cannot be read") from None
         try:
             async with aclosing(answers(Session(services, caller), request)) as responses:
@@ -79,7 +79,7 @@ class Session:
         request.max_create_revision = max(before - 1, 0)  # The bound is inclusive, and 0 means none.
         return await self.call("Range", request)
 
-    async def events(self, key: bytes, end: bytes, after: int) -> AsyncGenerator[Any, None]:
+    async def events(self, key: bytes, end: bytes, after: int) -> AsyncGenerator[Any]:
         """Yield (header, event) for each change after revision `after`. Stop if that revision has been compacted."""
         create = pb.WatchCreateRequest(key=key, range_end=end, start_revision=after + 1)
         requests = each(pb.WatchRequest(create_request=create).SerializeToString())

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -35,7 +35,6 @@ from nokv.rpc.tls import Tls
 
 __all__ = ["Admission", "Introduction", "MemberStatus", "PeerCalls", "Peers", "Question", "serve_peers"]
 
-T = TypeVar("T")
 log = logging.getLogger("nokv.etcd")
 
 SERVICE = "nokv.v1.EtcdMember"
@@ -145,7 +144,7 @@ class PeerCalls:
         """Return the status of the member at `address`, or None if the call fails."""
         return await self._call(address, "Ask", me, MemberStatus, self.ask_s)
 
-    async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
+    async def _call[T](self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
         """Return a member's response, or None if the call has failed."""
         try:
             return decode(await self._send(address, name, me, timeout_s), kind)

@@ -35,7 +35,7 @@ def _address_of(urls: Sequence[str]) -> str:
     try:
         url = urlsplit(urls[0])
         split_address(url.netloc)
-    except (IndexError, ValueError, UsageError):
+    except IndexError, ValueError, UsageError:
         raise errors.BAD_URLS() from None
     if url.scheme not in ("http", "https") or url.path or len(urls[0]) > URL_CHARS_MAX:
         raise errors.BAD_URLS()

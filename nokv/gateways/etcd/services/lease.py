@@ -83,7 +83,7 @@ class LeaseService:
         soonest_first = sorted(live, key=lambda lease_id: live[lease_id].deadline_s)
         return pb.LeaseLeasesResponse(leases=[pb.LeaseStatus(ID=lease_id) for lease_id in soonest_first])
 
-    async def keep_alive(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes, None]:
+    async def keep_alive(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes]:
         """Renew leases and respond in request order. As in etcd, knowing a lease's id is enough to renew it."""
         require(caller, Role.WRITER)
         await self._gate.ready(caller)

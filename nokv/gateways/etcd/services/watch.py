@@ -31,7 +31,7 @@ class WatchService:
     def register(self) -> None:
         self._gate.add_stream("Watch", self.watch)
 
-    async def watch(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes, None]:
+    async def watch(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes]:
         """Serve a Watch call. Events continue after the client has sent its last request."""
         node = self._node
         require(caller, Role.READER)

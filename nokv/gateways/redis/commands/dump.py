@@ -48,7 +48,7 @@ def restore(call: Call, key: bytes, time: bytes, payload: bytes, *words: bytes) 
         raise CommandError("ERR DUMP payload version or checksum are wrong")
     try:
         kind, items = read_dump_payload(payload)
-    except (Corruption, NotSupported):
+    except Corruption, NotSupported:
         raise CommandError("ERR Bad data format") from None
 
     # 2. Replace the key. A time of 0 means no expiry, and one that has passed only deletes the old key.

@@ -10,14 +10,13 @@ import itertools
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from nokv._ext.redis import dispatch
 from nokv._ext.redis.dispatch import CommandCore, find_command
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import to_integer
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 KEY_WORDS = ("key", "source", "destination", "newkey")
 
 UNSUPPORTED = frozenset(
@@ -121,16 +120,16 @@ class Family:
         self.writes = partial(self.declare, access="write")
         self.on_connection = partial(self.declare, access="connection")
 
-    def declare(
+    def declare[F: Callable[..., Any]](
         self, usage: str, flags: str = "", *, access: str = "", shortcut: Any = None, **bound: Any
-    ) -> Callable[[_F], _F]:
+    ) -> Callable[[F], F]:
         """Return a decorator that declares its function as the command with this `usage`.
 
         `flags` are separated by spaces. `access` is "readonly", "write", "connection" or empty. `shortcut` is described
         in `Command`. The `bound` arguments are passed to the function in each call.
         """
 
-        def register(function: _F) -> _F:
+        def register(function: F) -> F:
             # A script has no connection, so it cannot call a command that needs one.
             on_connection = access == "connection"
             all_flags = frozenset(f"{flags} {'noscript' if on_connection else access}".split())

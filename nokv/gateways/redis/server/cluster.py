@@ -30,7 +30,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from nokv._ext.redis.dispatch import NeedsThread
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from nokv.client.aio import AsyncClient
     from nokv.client.txn.transaction import AsyncClusterTransaction
 
-_T = TypeVar("_T")
 
 ROUND_KEYS_MAX = 1024
 ROUND_BYTES_MAX = 4 << 20
@@ -139,7 +138,7 @@ class _Snapshot:
                 break
         self.rows.add_range(scan, rows, complete=len(rows) < scan.limit and size <= SCAN_BYTES_MAX)
 
-    async def run(self, function: Callable[[bool], _T], on_stall: Callable[[], None] = lambda: None) -> _T:
+    async def run[T](self, function: Callable[[bool], T], on_stall: Callable[[], None] = lambda: None) -> T:
         """Run `function(on_thread)` until it has had all the rows that it needs, and return its last result.
 
         It first runs as a dry run on the event loop (see `snapshot.pyx`). If that does not suffice, `on_stall` is
@@ -162,7 +161,7 @@ class _Snapshot:
         on_stall()
         return await self.run_on_thread(function)
 
-    async def run_on_thread(self, function: Callable[[bool], _T]) -> _T:
+    async def run_on_thread[T](self, function: Callable[[bool], T]) -> T:
         """Run `function(True)` once on a thread, which waits for the event loop to fetch each missing row."""
         loop, rows = asyncio.get_running_loop(), self.rows
         rows.take_missing()
@@ -226,10 +225,10 @@ class ClusterDatabase(Database):
         worker.queue.append(job)
         self._start(self._spare if job.writes and self._stalled else worker)
 
-    async def run_alone(self, function: Callable[[Call], _T]) -> _T:
+    async def run_alone[T](self, function: Callable[[Call], T]) -> T:
         """Run a function that touches no Redis key in its own transaction, so that it waits for no round."""
 
-        def run(snapshot: _Snapshot, on_thread: bool) -> tuple[Call, _T]:
+        def run(snapshot: _Snapshot, on_thread: bool) -> tuple[Call, T]:
             call = Call(self.state, snapshot.new_unit())
             result = function(call)
             if call.unit.has_oversized:  # the commit may have to rewrite the catalog
@@ -258,14 +257,14 @@ class ClusterDatabase(Database):
         elif not call.quota.bytes_max and (call.changed or call.expired):
             self.unrecorded_ms = call.unit.clock_us() // 1000
 
-    async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
+    async def read_snapshot[T](self, function: Callable[[Call], T]) -> T:
         async with self.client.transaction(isolation="snapshot") as transaction:
             snapshot = _Snapshot(transaction)
             return await snapshot.run_on_thread(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
-        async def read(function: Callable[[Call], _T]) -> _T:
+        async def read[T](function: Callable[[Call], T]) -> T:
             snapshot = _Snapshot(transaction)
             return await snapshot.run(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
@@ -303,7 +302,7 @@ class ClusterDatabase(Database):
                     for row in doomed[:rows_max]:
                         batch.delete(row)
                 del doomed[:rows_max]
-            except (UsageError, NotSupported):  # etcd takes only small transactions
+            except UsageError, NotSupported:  # etcd takes only small transactions
                 rows_max = min(rows_max, len(doomed)) // 2
                 if not rows_max:
                     raise
@@ -333,7 +332,7 @@ class ClusterDatabase(Database):
             try:
                 async with self._deleting:  # The sweeper and an eviction would conflict over the size row.
                     left[:count] = await self.run_alone(partial(delete_some, left[:count], rows_max))
-            except (UsageError, NotSupported):  # etcd takes only small transactions
+            except UsageError, NotSupported:  # etcd takes only small transactions
                 rows_max //= 2
                 if not rows_max:
                     raise
@@ -523,7 +522,7 @@ class ClusterDatabase(Database):
             before = call.savepoint()
             try:
                 result = job.function(call)
-            except (Unavailable, RetryError, NeedsThread):
+            except Unavailable, RetryError, NeedsThread:
                 raise
             except Exception as error:  # the submitter of this job gets it, and the other jobs go on
                 call.roll_back(before)

@@ -42,7 +42,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.redis.dispatch import NeedsThread
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from nokv.engine.db import DB
     from nokv.engine.handles import Snapshot
 
-_T = TypeVar("_T")
 
 logger = logging.getLogger("nokv.redis")
 
@@ -105,11 +104,11 @@ class Job:
 
 
 class SnapshotReader(Protocol):
-    async def __call__(self, function: Callable[[Call], _T]) -> _T:
+    async def __call__[T](self, function: Callable[[Call], T]) -> T:
         """Run a short read of the snapshot. The function may run several times."""
 
 
-def read_each(functions: Sequence[Callable[[Call], _T]], call: Call) -> list[_T]:
+def read_each[T](functions: Sequence[Callable[[Call], T]], call: Call) -> list[T]:
     """Return the results of several reads. A dry run tries them all, so that their rows are fetched together."""
     results = []
     for function in functions:
@@ -150,11 +149,11 @@ class Database(ABC):
 
         await self.run(check)
 
-    async def run(
-        self, function: Callable[[Call], _T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
-    ) -> _T:
+    async def run[T](
+        self, function: Callable[[Call], T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
+    ) -> T:
         """Run a job of the gateway itself, and return its result."""
-        future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         def done(result: Any, _db: int) -> None:
             if future.cancelled():
@@ -169,7 +168,7 @@ class Database(ABC):
         )
         return await future
 
-    async def run_all(self, functions: Sequence[Callable[[Call], _T]]) -> list[_T]:
+    async def run_all[T](self, functions: Sequence[Callable[[Call], T]]) -> list[T]:
         """Submit a job for each function, so that a cluster can run them in one round."""
         return await asyncio.gather(*(self.run(function) for function in functions))
 
@@ -178,7 +177,7 @@ class Database(ABC):
         """Run a job and call its `done` exactly once. A directory may do both before this method returns."""
 
     @abstractmethod
-    async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
+    async def read_snapshot[T](self, function: Callable[[Call], T]) -> T:
         """Run a long read exactly once, on a thread, beside all other jobs. Its writes are discarded."""
 
     @abstractmethod
@@ -267,9 +266,9 @@ class DirectoryDatabase(Database):
         call.loop_ns_max = LOOP_NS_MAX
         return call
 
-    async def run(
-        self, function: Callable[[Call], _T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
-    ) -> _T:
+    async def run[T](
+        self, function: Callable[[Call], T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
+    ) -> T:
         await self._cooldowns.take()
         return await super().run(function, db=db, writes=writes, likely_keys=likely_keys)
 
@@ -488,20 +487,20 @@ class DirectoryDatabase(Database):
             if job.may_refuse:
                 job.done(CommandError(BUSY), job.db)
 
-    async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
-        def read() -> _T:
+    async def read_snapshot[T](self, function: Callable[[Call], T]) -> T:
+        def read() -> T:
             with self.db.snapshot() as snapshot:
                 return function(self._read_call(snapshot))
 
         return await asyncio.to_thread(read)
 
-    async def read_on_thread(self, read: Callable[[], _T]) -> _T:
+    async def read_on_thread[T](self, read: Callable[[], T]) -> T:
         """Run a read of the engine's tables on a thread. `close` waits for it, even if the caller was cancelled."""
         return await self._cold_reads.on_thread(read)
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
-        async def read(function: Callable[[Call], _T]) -> _T:
+        async def read[T](function: Callable[[Call], T]) -> T:
             await asyncio.sleep(0)
             await self._cooldowns.take()
             return await self._cold_reads.read(lambda: function(self._read_call(snapshot)))

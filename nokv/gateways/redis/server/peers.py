@@ -18,7 +18,7 @@ import math
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from nokv.errors import MemberRefused
@@ -31,7 +31,6 @@ from nokv.gateways.redis.storage.layout import ID_BYTES
 from nokv.server.addresses import is_own_interface
 
 logger = logging.getLogger("nokv.redis")
-_T = TypeVar("_T")
 
 POLL_S = 0.05
 """How often a gateway reads rows for which a client is waiting, in case a datagram was lost."""
@@ -154,7 +153,7 @@ class Peers:
                 if endpoint.transport is not None:
                     endpoint.transport.close()
 
-    async def _run(self, function: Callable[[Relay], _T]) -> _T:
+    async def _run[T](self, function: Callable[[Relay], T]) -> T:
         """Run a function on the rows of the gateways, in a transaction of its own."""
         return await self._database.run_alone(lambda call: function(Relay(call, self._state)))
 

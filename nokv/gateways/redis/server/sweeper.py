@@ -88,7 +88,7 @@ class Sweeper:
             try:
                 remove = partial(Call.remove_overdue, keys=keys, collections_max=EXPIRED_COLLECTIONS_MAX)
                 more |= await self._database.run(remove, db=db, likely_keys=keys)
-            except (UsageError, NotSupported):  # etcd takes only small transactions
+            except UsageError, NotSupported:  # etcd takes only small transactions
                 if len(keys) == 1:
                     raise
                 self._at_once = len(keys) // 2

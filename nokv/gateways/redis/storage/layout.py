@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import struct
 from functools import lru_cache
-from typing import TypeVar
 
 from msgspec import DecodeError, msgpack
 
@@ -18,7 +17,6 @@ from nokv._ext.redis.heads import Space
 from nokv.api.arguments import successor
 from nokv.errors import Corruption, NotSupported
 
-_T = TypeVar("_T")
 Pair = tuple[bytes, bytes]
 
 VERSION = 2
@@ -90,7 +88,7 @@ def decode_catalog(row: bytes | None) -> tuple[Space, ...]:
     return tuple(map(Space, numbers))
 
 
-def unpack(decoder: msgpack.Decoder[_T], row: bytes | None) -> _T:
+def unpack[T](decoder: msgpack.Decoder[T], row: bytes | None) -> T:
     """Decode the value of a row that must exist. Raise Corruption if it is None or damaged."""
     try:
         return decoder.decode(row or b"")

@@ -194,7 +194,7 @@ def test_an_error_at_every_disk_operation(kind: str) -> None:
             where = f"{kind} number {at} failed with {errno.errorcode[error]}"
             try:
                 promote_in_memory(faults)
-            except (NoKVError, OSError):
+            except NoKVError, OSError:
                 pass
             if not faults.struck:
                 break

@@ -134,7 +134,7 @@ def test_an_error_at_every_disk_operation(kind: str) -> None:
         faults.fail(kind, at=at, error=errno.ENOSPC)
         try:
             rollback("db", files=faults, executor=StepExecutor(inline=True))
-        except (NoKVError, OSError):
+        except NoKVError, OSError:
             pass
         if not faults.struck:
             break

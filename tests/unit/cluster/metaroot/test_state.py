@@ -517,7 +517,7 @@ def test_likely_histories_fold(draw: st.DataObject, length: int) -> None:
         batch = [likely_event(log.state, draw) for _ in range(draw.draw(st.integers(1, 2)))]
         try:
             log.append(*batch)
-        except (PreconditionFailed, EpochNotMatch, NotFound, UsageError):
+        except PreconditionFailed, EpochNotMatch, NotFound, UsageError:
             pass
         kept.extend(log.records[known:])
         known = len(log.records)
@@ -536,7 +536,7 @@ def test_state_equals_fold_of_log(batches: list[list[RootEvent]]) -> None:
     for batch in batches:
         try:
             log.append(*batch)
-        except (PreconditionFailed, EpochNotMatch, NotFound, UsageError):
+        except PreconditionFailed, EpochNotMatch, NotFound, UsageError:
             pass
         assert log.state.id_fence >= fences[0]
         assert log.state.tso_fence >= fences[1]

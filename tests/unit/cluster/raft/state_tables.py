@@ -6,7 +6,6 @@ import enum
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from nokv.cluster.raft.progress import PROGRESS_TRANSITIONS
 from nokv.cluster.raft.quiet import QUIET_TRANSITIONS
@@ -17,10 +16,7 @@ __all__ = ["with_tables"]
 _BEGIN, _END = "<!-- states: begin -->", "<!-- states: end -->"
 
 
-_S = TypeVar("_S", bound=enum.Enum)
-
-
-def _table(transitions: Mapping[tuple[_S, _S], str]) -> str:
+def _table[S: enum.Enum](transitions: Mapping[tuple[S, S], str]) -> str:
     rows = [f"| `{before.name}` | `{after.name}` | {cause} |" for (before, after), cause in transitions.items()]
     return "\n".join(["| from | to | cause |", "|---|---|---|", *rows])
 

@@ -100,7 +100,7 @@ def test_hostile_bodies_with_a_good_checksum(body: bytes, kind: int) -> None:
     ):
         try:
             parse()
-        except (UsageError, KeyNotInRegion):
+        except UsageError, KeyNotInRegion:
             pass
 
 

@@ -35,7 +35,7 @@ ACCOUNTS = [b"account-%d" % number for number in range(6)]
 OPENING = 100
 CALLERS = 6
 
-Call = Generator[tuple[bool, bytes, int], Any, None]
+Call = Generator[tuple[bool, bytes, int], Any]
 """A generator that yields (write, commands, read_ts) and is sent the results."""
 
 

@@ -47,7 +47,7 @@ def state_of(pid: int) -> str:
         return answer.stdout.strip()[:1]
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][:1]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

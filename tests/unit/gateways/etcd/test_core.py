@@ -336,8 +336,8 @@ def test_deleting_keys_together_writes_the_same_rows_as_deleting_each(tmp_path: 
             closing(MemberStorage(tmp_path / str(together_min))) as store,
         ):
             keyspace = store.keyspace
-            for number in range(600):
-                key = b"%d" % number + rng.randbytes(rng.choice([0, 5, 300]))
+            for index in range(600):
+                key = b"%d" % index + rng.randbytes(rng.choice([0, 5, 300]))
                 keyspace.write(key, b"value", 2, 1, rng.choice([0, 1, -5, 1 << 56]), None)
             keyspace.finish()
             for heads in keyspace.slices(b"\0", b"\0"):

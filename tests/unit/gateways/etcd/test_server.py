@@ -139,14 +139,14 @@ async def test_certificates_give_roles_and_user_names(tmp_path: Path, caplog: py
         assert (await reader.Txn(pb.TxnRequest(success=[{"request_range": GET}]))).responses[0].response_range.count
         hidden = pb.TxnRequest(failure=[{"request_txn": {"success": [{"request_put": PUT}]}}])
         user = pb.AuthUserAddRequest(name="root", options={"no_password": True})
-        for call, request in (
+        for method, request in (
             (reader.Put, PUT),
             (reader.Txn, hidden),
             (writer.UserAdd, user),
             (ask_as_member, channels[3]),
         ):
             with pytest.raises(RpcError, match="PERMISSION_DENIED"):
-                await call(request)
+                await method(request)
         await root.UserAdd(user)
         await root.UserGrantRole(pb.AuthUserGrantRoleRequest(user="root", role="root"))
         await root.AuthEnable(pb.AuthEnableRequest())
