@@ -39,7 +39,13 @@ except ImportError:  # no command works without click
 
 from nokv.cli.examples import epilog_of
 from nokv.cli.paths import interpret_paths
-from nokv.cli.streams import discard_output, is_output_unread, protect_standard_error, replace_closed_output
+from nokv.cli.streams import (
+    discard_output,
+    is_output_unread,
+    protect_standard_error,
+    replace_closed_output,
+    shield_output_from_tikv,
+)
 from nokv.env.collector import begin_startup
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
@@ -364,6 +370,7 @@ def run_command(
     fill_standard_descriptors()
     protect_standard_error()
     replace_closed_output()
+    shield_output_from_tikv()
     with _terminating_cleanly():
         return _run_command(command, argv, name, report)
 

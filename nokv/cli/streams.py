@@ -14,10 +14,19 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-__all__ = ["discard_output", "is_input_a_script", "is_output_unread", "protect_standard_error", "replace_closed_output"]
+__all__ = [
+    "discard_output",
+    "is_input_a_script",
+    "is_output_unread",
+    "protect_standard_error",
+    "replace_closed_output",
+    "shield_output_from_tikv",
+]
 
 _SHELLS = (b"sh", b"ash", b"bash", b"dash", b"ksh", b"mksh", b"zsh")
 _FORKED_WITHOUT_EXEC = 0x40  # a flag of a process in /proc/PID/stat
+
+_output = 1  # the descriptor of standard output
 
 
 class _Lossy(io.FileIO):
@@ -61,15 +70,28 @@ def replace_closed_output() -> None:
         sys.stdout = io.TextIOWrapper(_Closed(), "utf-8", write_through=True)
 
 
+def shield_output_from_tikv() -> None:
+    """If the command names a TiKV, give its results another descriptor, and make descriptor 1 a copy of 2.
+
+    The package tikv-client writes its log to descriptor 1, where it would end up among exported rows."""
+    global _output
+    words = *sys.argv, os.environ.get("NOKV_DB", ""), os.environ.get("NOKV_COORDINATOR", "")
+    names_tikv = any("tikv://" in word for word in words)
+    if names_tikv and isinstance(old := sys.stdout, io.TextIOWrapper) and old is sys.__stdout__:
+        _output = os.dup(1)
+        sys.stdout = open(_output, "w", encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
+        os.dup2(2, 1)
+
+
 def discard_output() -> None:
     """Send the rest of standard output nowhere, so that flushing it at the exit cannot fail."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), _output)
 
 
 def is_output_unread() -> bool:
     """Return True if standard output is a pipe or a socket whose reader has closed it."""
     poll = select.poll()
-    poll.register(1, select.POLLOUT)
+    poll.register(_output, select.POLLOUT)
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
 
 

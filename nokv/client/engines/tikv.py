@@ -123,7 +123,7 @@ class TikvBackend(EngineBackend):
                         tikv = self._tikv = self._tikv or await self._connect(list(self._address.hosts))
                     return await call(tikv)
             except Exception as error:
-                if "message length too large" in str(error):
+                if "message length too large" in str(error) or "message larger than max" in str(error):
                     raise AnswerTooLarge(_message_of(error)) from None
                 self._drop_client(tikv)
                 raise Again(Unavailable(_message_of(error))) from None

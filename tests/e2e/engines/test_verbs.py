@@ -33,7 +33,8 @@ def test_the_program_of_the_docs(address: str) -> None:
     program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
     done = subprocess.run([sys.executable, "-c", program, address], capture_output=True, text=True, cwd=ROOT)
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.splitlines() == re.findall(r"print.*# (.*)", program)
+    printed = [line for line in done.stdout.splitlines() if " INFO connect to tikv endpoint: " not in line]
+    assert printed == re.findall(r"print.*# (.*)", program)
 
 
 def change(store: Any, model: dict[bytes, bytes], rng: random.Random) -> None:
@@ -308,3 +309,10 @@ def test_counters_pages_and_deletes_of_many_keys(db: Any) -> None:
     db.put_many({b"a": b"", b"b": b"", b"c": b""})
     db.delete_many([b"b", b"n"])
     assert list(db.scan(after=b"a", values=False)) == [b"c"]
+
+
+def test_the_log_of_the_tikv_package_stays_out_of_the_results(tikv: str) -> None:
+    with nokv.connect(tikv) as db:
+        db.put(b"k", b"stored")
+    command = [sys.executable, "-m", "nokv.cli", "get", "k", "--db", tikv]
+    assert subprocess.run(command, stdout=subprocess.PIPE, text=True, cwd=ROOT, check=True).stdout == "stored\n"
