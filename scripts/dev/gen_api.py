@@ -96,7 +96,7 @@ def _method(nodes: list[Definition]) -> Method:
 def _merged(overloads: list[Definition]) -> Definition:
     """Return the longest overload, widened so that it takes the calls of all. A parameter that some lack is None."""
     merged = copy.deepcopy(max(overloads, key=lambda each: len(_parameters(each))))
-    merged.decorator_list, merged.returns = [], ast.Name("Any")
+    merged.decorator_list, merged.type_params, merged.returns = [], [], ast.Name("Any")
     arguments = merged.args
     for parameter in _parameters(merged):
         kinds = [_text(p.annotation) for each in overloads for p in _parameters(each) if p.arg == parameter.arg]
@@ -130,7 +130,10 @@ def _implemented(path: str, name: str) -> Method:
 def _head(definition: Definition, *, awaited: bool, retype: Callable[[str], str] = str) -> str:
     arguments = copy.deepcopy(definition.args)
     [*arguments.posonlyargs, *arguments.args][0].annotation = None
-    return retype(f"{'async ' * awaited}def {definition.name}({_text(arguments)}) -> {_text(definition.returns)}:")
+    name = definition.name
+    if definition.type_params:
+        name += f"[{', '.join(map(ast.unparse, definition.type_params))}]"
+    return retype(f"{'async ' * awaited}def {name}({_text(arguments)}) -> {_text(definition.returns)}:")
 
 
 def _define(method: Method, body: list[str], *, awaited: bool, retype: Callable[[str], str] = str) -> list[str]:

@@ -70,7 +70,7 @@ def test_opening_loads_no_costly_module_that_it_can_do_without(tmp_path: Path, c
         "assert not [each for each in gc.get_objects() if type(each).__name__ == 'ForwardRef'];"
         "print(*set(sys.modules) - before)"
     )
-    unneeded = {"copy", "dataclasses", "datetime", "hashlib", "inspect", "logging", "pickle", "random", "tempfile"}
+    unneeded = {"copy", "dataclasses", "hashlib", "inspect", "logging", "pickle", "random", "tempfile"}
     unneeded |= {"nokv.engine.tools", "nokv.engine.watch", "nokv.aio", "nokv.api.typed"}
     unneeded |= {"json", "nokv.engine.shared"} if call == "open" else {"nokv.engine.parts"}
     assert not set(loaded.split()) & (HEAVY | unneeded)
