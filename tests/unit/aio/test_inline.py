@@ -41,7 +41,10 @@ def threaded(monkeypatch):
 
 @pytest.fixture(params=[False, True], ids=["plain", "shared"])
 async def db(request, tmp_path):
-    async with nokv.aio.open(tmp_path / "db", shared=request.param, durability="process", families=["f"]) as opened:
+    # Creating the family in a shared directory would start a helper. It flushes at a time of its own, and the next call
+    # then needs a thread to read the new manifest.
+    nokv.open(tmp_path / "db", families=["f"]).close()
+    async with nokv.aio.open(tmp_path / "db", shared=request.param, durability="process") as opened:
         await opened.put_many(ROWS)
         await opened.get(b"")
         yield opened
