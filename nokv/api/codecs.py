@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from nokv._ext.typed.rows import StartsWith, decode_int, encode_int, encode_text
+from nokv.api.aliases import without_alias
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class Codec(NamedTuple):
 
 def key_codec(kind: Any) -> Codec:
     """Return the codec for `typed(key=kind)`. Raise UsageError if there is none."""
+    kind = without_alias(kind)
     if (codec := _common_codec(kind)) is not None:
         return _with_beginnings(codec) if kind is str or kind is bytes else codec
     from nokv._ext.typed.parts import Parts, is_part
@@ -43,12 +45,17 @@ def key_codec(kind: Any) -> Codec:
         return Codec(single.encode_single, single.decode_single, None, _time_finder(single))
 
     # `tuple[str, int]` stores the same bytes as `(str, int)`.
-    if typing.get_origin(kind) is tuple and (kinds := list(typing.get_args(kind))) and all(map(is_part, kinds)):
-        return _composite_codec(Parts(kinds))
+    if typing.get_origin(kind) is tuple:
+        kinds = list(map(without_alias, typing.get_args(kind)))
+        if kinds and all(map(is_part, kinds)):
+            return _composite_codec(Parts(kinds))
 
     # A NamedTuple is a composite key with the types of its fields.
     if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
-        kinds = list(typing.get_type_hints(kind).values())
+        try:
+            kinds = list(map(without_alias, typing.get_type_hints(kind).values()))
+        except NameError as error:
+            raise UsageError(f"{kind!r} is not a codec of keys: {error}") from error
         if kinds and all(map(is_part, kinds)):
             parts, make = Parts(kinds), kind._make
             return _composite_codec(parts)._replace(decode=lambda data: make(parts.decode(data)))
@@ -60,13 +67,13 @@ def key_codec(kind: Any) -> Codec:
 
 def value_codec(kind: Any) -> Codec:
     """Return the codec for `typed(value=kind)`. Raise UsageError if there is none."""
+    kind = without_alias(kind)
     if (codec := _common_codec(kind)) is not None:
         is_composite = codec.encode_bound is not None
         return _without_lists(codec) if is_composite else codec
 
     # A numpy array.
-    origin = getattr(typing.get_origin(kind), "__value__", kind)  # `NDArray` may be an alias
-    if "numpy" in sys.modules and (typing.get_origin(origin) or origin) is sys.modules["numpy"].ndarray:
+    if "numpy" in sys.modules and (typing.get_origin(kind) or kind) is sys.modules["numpy"].ndarray:
         from nokv.api.arrays import decode_array, encode_array
 
         return Codec(encode_array, decode_array)
@@ -93,7 +100,7 @@ def _common_codec(kind: Any) -> Codec | None:
     if kind is int:
         return Codec(encode_int, decode_int)
     if isinstance(kind, tuple):
-        return _tuple_codec(kind)
+        return _tuple_codec(tuple(map(without_alias, kind)))
     if callable(getattr(kind, "dumps", None)) and callable(getattr(kind, "loads", None)):
 
         def dump(value: Any) -> bytes:

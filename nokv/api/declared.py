@@ -6,12 +6,13 @@ import dataclasses
 import functools
 import typing
 from collections.abc import Collection, Iterable, Iterator
-from types import UnionType
 from typing import Any
+
+from nokv.api.aliases import without_alias
 
 __all__ = ["Declared"]
 
-_WRAPPERS = (typing.Annotated, typing.Union, UnionType, typing.Final, typing.Required, typing.NotRequired)
+_WRAPPERS = (typing.Annotated, typing.Union, typing.Final, typing.Required, typing.NotRequired, typing.ReadOnly)
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
 
 
@@ -64,13 +65,12 @@ class Declared:
 
 def _unwrapped(annotation: Any) -> Iterator[Any]:
     """Yield the members of a union, the type and the metadata of `Annotated`, and the type behind an alias."""
+    annotation = without_alias(annotation)
     if typing.get_origin(annotation) in _WRAPPERS:
         for argument in typing.get_args(annotation):
             yield from _unwrapped(argument)
     elif isinstance(annotation, typing.NewType):
         yield from _unwrapped(annotation.__supertype__)
-    elif hasattr(annotation, "__value__"):  # the alias of a `type` statement
-        yield from _unwrapped(annotation.__value__)
     else:
         yield annotation
 

@@ -49,6 +49,9 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
         decoder = msgspec.json.Decoder(kind, strict=False)  # it takes "nan", and the quoted numbers of an imported CSV
     except (TypeError, NameError) as error:
         raise UsageError(f"{kind!r} is not a codec: {error}") from error
+    except RecursionError:
+        message = f"{kind!r} is not a codec: msgspec does not support recursive aliases"
+        raise UsageError(message, hint="let a dataclass refer to itself instead, or use a pydantic model") from None
     is_record = isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct))
 
     def decode(data: bytes) -> Any:

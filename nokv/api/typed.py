@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 
 from nokv._ext.typed.rows import RowCodec
 from nokv._ext.typed.scans import WrappedScan
+from nokv.api.aliases import without_alias
 from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
@@ -73,7 +74,8 @@ class _Codecs:
     def __init__(self, key: Any, value: Any) -> None:
         self.kinds = key, value
         keys = key_codec(key)
-        self.rows: RowCodec[Any, Any] = RowCodec(keys, value_codec(value), Refusals(keys.decode, value), copied)
+        refusals = Refusals(keys.decode, without_alias(value))
+        self.rows: RowCodec[Any, Any] = RowCodec(keys, value_codec(value), refusals, copied)
         self.zones: ZoneRule | None = None
         if keys.find_times is not None:
             from nokv.api import zones
@@ -122,7 +124,7 @@ class View[K, V]:
     def _addition(self, by: object) -> Addition:
         """Return an increment that reads and writes its counter with the codec of the values."""
         codec, (_, kind) = self._codec, self._kinds
-        known = CounterFormat.INT64 if kind is int else None
+        known = CounterFormat.INT64 if without_alias(kind) is int else None
         return Addition(by, codec.value_at, lambda total: as_bytes(codec.value_bytes(total), "value"), known)
 
     def value_of(self, data: bytes) -> V:
