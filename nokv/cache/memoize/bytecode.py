@@ -27,29 +27,26 @@ _SKIPPED = ("EXTENDED_ARG", "NOP", "NOT_TAKEN")
 _CODES_MAX = 1024
 
 # Each instruction becomes one letter, so that a regular expression can describe a statement. Besides these, "+" is an
-# addition, "=" an operator such as `+=`, "m" the lookup of a method in _APPENDERS, and "?" anything else.
+# addition, "=" an operator such as `+=`, "b" a subscript, "m" the lookup of a method in _APPENDERS, and "?" the rest.
 _LETTERS = {
     "LOAD_DEREF": "V",
     "LOAD_FAST": "V",
     "LOAD_FAST_BORROW": "V",
     "LOAD_FAST_CHECK": "V",
     "LOAD_CLOSURE": "V",
-    "LOAD_CLASSDEREF": "V",
     "LOAD_FROM_DICT_OR_DEREF": "V",
     "LOAD_FAST_AND_CLEAR": "V",
     "LOAD_ATTR": "A",
-    "LOAD_METHOD": "A",
     "LOAD_CONST": "K",
     "LOAD_SMALL_INT": "K",
+    "LOAD_COMMON_CONSTANT": "K",
     "LOAD_GLOBAL": "G",
     "STORE_DEREF": "S",
     "STORE_ATTR": "T",
     "STORE_SUBSCR": "U",
-    "BINARY_SUBSCR": "b",
     "BUILD_TUPLE": "t",
     "COPY": "c",
     "PUSH_NULL": "N",
-    "PRECALL": "C",
     "CALL": "C",
 }
 _STEP = re.compile("A|Kb")  # `.name` or `["name"]`
@@ -98,14 +95,30 @@ class Usage:
 
 def code_digest(code: CodeType) -> str:
     """Return a hash of the instructions and constants, which does not depend on the file, the lines or the comments."""
+    instructions, constants = _without_class_line(code)
     parts = (
         sys.implementation.cache_tag,
-        (code.co_code, code.co_exceptiontable, code.co_flags),
+        (instructions, code.co_exceptiontable, code.co_flags),
         (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),
         (code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars),
-        _constant(code.co_consts),
+        _constant(constants),
     )
     return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+
+def _without_class_line(code: CodeType) -> tuple[object, object]:
+    """Return the instructions and the constants of `code`, without the line number that a class body stores.
+
+    A large number takes a place in `co_consts`, so the constants are listed in the order of their use."""
+    instructions = list(dis.get_instructions(code)) if "__firstlineno__" in code.co_names else []
+    for place, each in enumerate(instructions):
+        if (each.opname, each.argval) == ("STORE_NAME", "__firstlineno__"):
+            del instructions[place - 1]
+            return (
+                [(each.opname, None if each.opcode in dis.hasconst else each.arg) for each in instructions],
+                tuple(each.argval for each in instructions if each.opcode in dis.hasconst),
+            )
+    return code.co_code, code.co_consts
 
 
 def _constant(value: object) -> str:
