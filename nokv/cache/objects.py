@@ -81,6 +81,7 @@ _STANDARD = {
     "Fraction": _Standard("fractions", lambda number: [number.numerator, number.denominator]),
     "complex": _Standard("builtins", lambda number: [number.real, number.imag]),
     "bytearray": _Standard("builtins", lambda data: [bytes(data)], lambda kind, data: kind(memoryview(data))),
+    "frozendict": _Standard("builtins", lambda pairs: [dict(pairs)]),  # since Python 3.15
     "UUID": _Standard("uuid", _text),
     "PosixPath": _Standard("pathlib", _text),
     "PurePosixPath": _Standard("pathlib", _text),

@@ -14,6 +14,7 @@ depends on the process's hash seed.
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import dataclasses
 import enum
@@ -37,6 +38,7 @@ __all__ = ["changed_type", "key_json", "supplement", "with_supplement"]
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 _SETS = (set, frozenset)
+_MAPPINGS = (dict, getattr(builtins, "frozendict", dict))  # Python 3.14 has no frozendict.
 _UNSET = "-"  # A supplement lists a model's unset fields under this key, which cannot be the name of a field.
 _fields_set = attrgetter("__pydantic_fields_set__")
 _zone = attrgetter("tzinfo")
@@ -180,7 +182,7 @@ def changed_type(given: list[Any], found: list[Any]) -> str | None:
     found_groups = _by_class(found)
     for kind, group in _by_class(given).items():
         columns = zip(_columns(kind, group), _columns(kind, found_groups[kind]), strict=True)
-        keys = [(list(chain(*group)), list(chain(*found_groups[kind])))] if issubclass(kind, dict) else []
+        keys = [(list(chain(*group)), list(chain(*found_groups[kind])))] if issubclass(kind, _MAPPINGS) else []
         for old_column, new_column in chain(columns, keys):
             if (change := changed_type(old_column, new_column)) is not None:
                 return change
@@ -207,7 +209,7 @@ def _columns(kind: Any, group: list[Any]) -> list[list[Any]]:
         return [list(chain.from_iterable(group))]
     if issubclass(kind, _SETS):
         return [list(chain.from_iterable(map(_in_stable_order, group)))]
-    if issubclass(kind, _CONTAINERS):
+    if issubclass(kind, _CONTAINERS + _MAPPINGS):
         return [list(chain.from_iterable(map(_items, group)))]
     names = _field_names(kind)
     if _is_model(kind):  # Reading a deprecated field as an attribute would warn.
@@ -235,7 +237,7 @@ def _sort_key(value: Any) -> str:
 
 
 def _items(collection: Any) -> Any:
-    if isinstance(collection, dict):
+    if isinstance(collection, _MAPPINGS):
         return collection.values()
     if isinstance(collection, _SETS):
         return sorted(collection, key=repr)  # The order of a set differs between processes.
