@@ -24,12 +24,13 @@ import struct
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from itertools import chain, count
 from operator import attrgetter
+from string.templatelib import Interpolation, Template
 from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NoDefault, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple, _SpecialForm, get_origin
 
 from nokv.cache.classes import argument_name, class_name
 from nokv.cache.codec import SCALARS
@@ -63,6 +64,7 @@ _CALLED = Usage(is_called=True)
 _CACHED_FUNCTION = type(functools.cache(len))
 _VOUCHED = "?"  # stands for an object without a value that a library's decorator holds
 _BUILT_IN = (str, bytes, int, float, tuple, list, dict, set, frozenset, deque)
+_SINGLETON_TYPES = frozenset(map(type, (..., NotImplemented, NoDefault, functools.Placeholder)))
 _MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
 _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
 # These come with Python and do not compare by value, but pickle gets their whole state.
@@ -70,9 +72,17 @@ _REDUCIBLE = {"_io:StringIO", "_io:BytesIO", "decimal:Context", "operator:itemge
 _RETRYING = ("tenacity", "stamina")  # The objects of these decorators only decide how often a function runs.
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
 _OUR_ATTRIBUTES = ("__cache_key__", "__wrapped__", "cache_clear")  # of a memoized function
+_CLASS_SCOPE = ("__classdict__",)  # A method's annotations capture all names of its class, which are like globals.
 _NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
 # The attributes in which HTTP clients keep their credentials and their server, with or without an underscore.
 _CLIENT_SETTINGS = {mark + name for name in ("headers", "auth", "params", "api_key", "base_url") for mark in ("", "_")}
+# These are more than the names that `repr` and pickle give. Python evaluates the listed parts of them on first use.
+_TYPE_DEFINITIONS: dict[type, tuple[str, ...]] = {
+    TypeAliasType: ("value",),
+    TypeVar: ("bound", "constraints", "default"),
+    TypeVarTuple: ("default",),
+    ParamSpec: ("default",),
+}
 # These show the contents of another object. Each function returns those contents.
 _VIEWS: dict[type, Callable[[Any], Any]] = {
     MappingProxyType: dict,
@@ -81,6 +91,8 @@ _VIEWS: dict[type, Callable[[Any], Any]] = {
     type({}.items()): list,
     memoryview: lambda view: (view.format, view.shape, view.tobytes()),
     ContextVar: lambda variable: (variable.name, variable.get(...)),
+    Template: attrgetter("strings", "interpolations"),
+    Interpolation: attrgetter("value", "expression", "conversion", "format_spec"),
     functools.partial: lambda call: (call.func, call.args, call.keywords, _given_attributes(call)),
 }
 
@@ -207,7 +219,9 @@ class Fingerprint:
             return f"{self._class_name(cls)}({value._name_!r},{self.text(value._value_)})"
         if issubclass(cls, logging.Logger):
             return f"logger({value.name!r})"
-        if value is ... or value is NotImplemented:
+        if cls in _TYPE_DEFINITIONS:
+            return self._type_definition(value)
+        if cls in _SINGLETON_TYPES or issubclass(cls, _SpecialForm):
             return repr(value)
         if value is self._cache:
             return "cache"
@@ -281,12 +295,20 @@ class Fingerprint:
         text = f"module({name})" if is_imported else self._identity(module)
         if is_imported and is_library(name, self._package):
             return text
-        named = {
-            part: attributes[part]
-            for part in usage.parts
-            if part in attributes and not isinstance(attributes[part], FunctionType | type)
-        }
+        # Unlike the module's dict, `getattr` resolves a lazy import.
+        named = {part: getattr(module, part) for part in usage.parts if part in attributes}
+        named = {part: item for part, item in named.items() if not isinstance(item, FunctionType | type)}
         return text + self._members(module, named, usage) if usage.parts else text
+
+    def _type_definition(self, value: Any) -> str:
+        """Return the text of a type parameter, or of the alias of a `type` statement."""
+        cls = type(value)
+        self._numbers.setdefault(id(value), len(self._numbers))  # Two parameters of one name are different types.
+        texts = [repr(value), self.text(getattr(value, "__type_params__", ()))]
+        for name in _TYPE_DEFINITIONS[cls]:
+            part = self._evaluated(value, f"__{name}__", f"evaluate_{name}")
+            texts.append(self.function(part, ignored=_CLASS_SCOPE) if type(part) is FunctionType else self.text(part))
+        return f"{cls.__name__}({','.join(texts)})"
 
     def _attributes(self, value: object, kind: Kind, usage: Usage) -> str:
         attributes = kind.attributes(value)
@@ -378,7 +400,7 @@ class Fingerprint:
         if isinstance(parts, str):  # the name of a global
             if not _is_named_by(value, parts):
                 raise self._refusal(value)
-            return f"{self._class_name(cls)}({getattr(value, '__module__', None)!r},{parts!r})"
+            return f"{self._class_name(cls)}({_module_name(getattr(value, '__module__', None))!r},{parts!r})"
         make, arguments, state, items, pairs = (*parts, None, None, None)[:5]
         # A method that makes the object is only named, because its code and `self` say nothing about the value.
         texts = [repr(getattr(make, "__qualname__", None)), self.text(arguments), self.text(state, usage)]
@@ -492,15 +514,24 @@ class Fingerprint:
             state = self._variables(function, code, wrapped, ignored)
         if not with_code:
             return state + inner
-        return f"def {'__main__' if module == '__mp_main__' else module}.{_code_text(code)}({state}{inner})"
+        return f"def {_module_name(module)}.{_code_text(code)}({state}{inner})"
 
     def _function_attributes(self, function: FunctionType) -> str:
         """Return the text of what the receiver of a function can read from it, without calling it."""
         if self._role is Role.VOUCHED or not self._is_own(function):
             return ""
-        labels = [self._watched(function, name) for name in ("__name__", "__doc__", "__annotations__")]
+        labels = [self._watched(function, name) for name in ("__name__", "__doc__")]
+        annotations = self._evaluated(function, "__annotations__", "__annotate__")
+        hints = list(self._watched(function, "__type_params__"))
+        if type(annotations) is dict:
+            labels.append(annotations)
+            hints += annotations.values()
+        else:
+            labels.append(self.function(annotations, ignored=_CLASS_SCOPE))
+        labels += map(self.text, _type_definitions(hints))
+        text = repr(labels).replace("__mp_main__.", "__main__.")  # the classes of a script, in a spawned process
         if not self._watched(function, "", lambda owner, _: bool(_given_attributes(owner))):
-            return repr(labels)
+            return text
         attributes = _given_attributes(function)
         if codes := _library_wrappers(function, self._package):
             # A library's decorator adds its tools, which are no data, and its statistics, which its code names.
@@ -510,7 +541,7 @@ class Fingerprint:
                 if not any(name in code.co_names for code in codes)
                 and ((type(item) is FunctionType and self._is_own(item)) or self._as_data(item) is not None)
             }
-        return repr(labels) + self._members(function, attributes, _ANY_USE)
+        return text + self._members(function, attributes, _ANY_USE)
 
     def _callable_object(self, function: Any, with_code: bool, ignored: Collection[object]) -> str:
         """Do the work of `function` for a class, or for an object with `__call__`."""
@@ -591,6 +622,17 @@ class Fingerprint:
             text += self._members(value, {name: getattr(value, name, None) for name in names}, usage)
         return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
 
+    def _evaluated(self, owner: object, name: str, evaluator: str) -> Any:
+        """Return an attribute that Python evaluates on first use, or else the function that fails to evaluate it.
+
+        It may fail in any way, for example because a name is imported only for type checkers."""
+        try:
+            value = getattr(owner, name)
+        except Exception:
+            return self._watched(owner, evaluator)
+        self.watches.append((getattr, owner, name, value))
+        return value
+
     def _watched(self, owner: object, name: str, read: Callable[[Any, str], Any] = getattr) -> Any:
         value = read(owner, name)
         self.watches.append((read, owner, name, value))
@@ -621,6 +663,15 @@ def _given_attributes(function: object) -> dict[str, Any]:
     return {name: item for name, item in attributes.items() if not name.startswith("__") and name != "cache_clear"}
 
 
+def _type_definitions(hints: Iterable[object]) -> Iterator[object]:
+    """Yield the type parameters and the aliases in these annotations, such as the `Id` of `list[Id]`."""
+    for hint in hints:
+        if type(hint) in _TYPE_DEFINITIONS:
+            yield hint
+        elif (origin := get_origin(hint)) is not None:
+            yield from _type_definitions([origin, *getattr(hint, "__args__", ())])
+
+
 def _library_wrappers(function: Any, package: str) -> list[CodeType]:
     """Return the code of each wrapper that another library's decorator has put around a function."""
     codes = []
@@ -630,6 +681,11 @@ def _library_wrappers(function: Any, package: str) -> list[CodeType]:
             codes.append(function.__code__)
         function = wrapped
     return codes
+
+
+def _module_name(name: object) -> object:
+    """Return a name for a module that is the same in a script and in the processes that it spawns."""
+    return "__main__" if name == "__mp_main__" else name
 
 
 def _is_named_by(value: object, name: str) -> bool:

@@ -7,6 +7,7 @@ import inspect
 import os
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Collection, Mapping
 from types import MethodType
 from typing import Any, NamedTuple
@@ -144,7 +145,8 @@ def ignored_names(function: Callable[..., Any], wanted: set[str | int], key: obj
     unknown, found = wanted - _carried_names(function) - _carried_names(key), set(wanted)
     if unknown and key is not None:
         raise UsageError("key and ignore both say which arguments identify a call", hint="give one of them")
-    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+    signature = inspect.signature(function, annotation_format=Format.STRING)  # Their names need not be defined.
+    for position, parameter in enumerate(signature.parameters.values()):
         if parameter.kind is parameter.VAR_POSITIONAL:
             unknown = {item for item in unknown if isinstance(item, str)}
         elif parameter.kind is parameter.VAR_KEYWORD:
