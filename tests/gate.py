@@ -26,6 +26,7 @@ ALLOWED_SKIPS: dict[str, str] = {
     "tests/unit/admin/promotion/test_plan.py::test_an_unreadable_directory_is_an_error": "root reads everything",
     "tests/unit/engine/test_cold_reads.py::test_on_a_slow_file_system*": "this process cannot mount FUSE",
     "tests/e2e/redis_gateway/test_back_ends.py::*_of_redis_8*": "REDIS_8_SERVER does not name",
+    "tests/unit/cache/test_modern_python.py::*": "needs Python 3.15",  # The stage `newest` runs them.
     "*": "the sanitizer's allocator is measured",  # These tests run in every stage except the one with ASan.
 }
 

@@ -528,7 +528,7 @@ class Fingerprint:
             hints += annotations.values()
         else:
             labels.append(self.function(annotations, ignored=_CLASS_SCOPE))
-        labels += map(self.text, _type_definitions(hints))
+        labels += (self._class_name(each) if isinstance(each, type) else self.text(each) for each in _defined(hints))
         text = repr(labels).replace("__mp_main__.", "__main__.")  # the classes of a script, in a spawned process
         if not self._watched(function, "", lambda owner, _: bool(_given_attributes(owner))):
             return text
@@ -663,13 +663,13 @@ def _given_attributes(function: object) -> dict[str, Any]:
     return {name: item for name, item in attributes.items() if not name.startswith("__") and name != "cache_clear"}
 
 
-def _type_definitions(hints: Iterable[object]) -> Iterator[object]:
-    """Yield the type parameters and the aliases in these annotations, such as the `Id` of `list[Id]`."""
+def _defined(hints: Iterable[object]) -> Iterator[object]:
+    """Yield the classes, type parameters and aliases in these annotations, of which `repr` gives only the names."""
     for hint in hints:
-        if type(hint) in _TYPE_DEFINITIONS:
+        if type(hint) in _TYPE_DEFINITIONS or isinstance(hint, type):
             yield hint
         elif (origin := get_origin(hint)) is not None:
-            yield from _type_definitions([origin, *getattr(hint, "__args__", ())])
+            yield from _defined([origin, *getattr(hint, "__args__", ())])
 
 
 def _library_wrappers(function: Any, package: str) -> list[CodeType]:

@@ -271,3 +271,19 @@ def test_the_workers_of_a_fork_server_share_results_with_their_parent(run):
                 result = pool.apply(process_of, [price])
     """
     assert run(source) == "MainProcess 0"
+
+
+def test_two_classes_of_one_name_differ_in_the_annotations_of_an_argument(cache):
+    def make(unit):
+        class Amount:
+            currency = unit
+
+        def pay(amounts: list[Amount]): ...
+
+        return pay
+
+    @cache.memoize()
+    def currency_of(function):
+        return function.__annotations__["amounts"].__args__[0].currency
+
+    assert [currency_of(make(unit)) for unit in ("EUR", "USD")] == ["EUR", "USD"]
