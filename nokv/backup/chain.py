@@ -233,16 +233,17 @@ def newest_chain(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> C
 
     That may be the chain of an older base, if `create` or a second follower has run."""
 
-    def last_position(chain: Chain) -> int:
-        if not chain.links:
-            return chain.base.timestamp or chain.base.sequence
-        return _last_changes(storage, chain).after
+    def reach(chain: Chain) -> tuple[int, int]:
+        # After a power cut, other writes may have led to the same position. The era rises if the clock went back too.
+        base = chain.base
+        position = _last_changes(storage, chain).after if chain.links else base.timestamp or base.sequence
+        return position, base.history.era if base.history else 0
 
     best = next((chain for chain in chains if chain.base.id == newest.id), Chain(newest, []))
     for chain in reversed(chains):
         # A later time alone proves nothing, because the clock may have been set back since.
         may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
-        if may_be_newer and last_position(chain) >= last_position(best):
+        if may_be_newer and reach(chain) >= reach(best):
             best = chain
     return best
 

@@ -13,6 +13,11 @@ def test_every_restore_is_a_true_state_or_a_refusal(seeds):
         assert outcome.report is not None, f"seed {seed}: {outcome.violation or outcome.error}"
 
 
+def test_as_many_new_writes_as_were_lost_are_restored_although_the_clock_has_gone_back():
+    outcome = run_seed("backup", 799218642, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error
+
+
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", BACKUP_MUTANTS)
 def test_a_planted_bug_is_found(mutant):
