@@ -10,6 +10,7 @@ import click
 
 from nokv.api.literal import printable
 from nokv.cli.connections import connection_of, is_connection_name
+from nokv.cli.streams import shield_output_from
 from nokv.env.paths import expand_home
 from nokv.errors import NotFound
 
@@ -43,6 +44,7 @@ def resolve_target(text: str) -> Location:
 
     # A URL always names servers. HOST:PORT does so unless a file has that name.
     if "://" in text or (re.fullmatch(r"[^/]+:\d+", text) and not os.path.exists(text)):
+        shield_output_from(text)
         return Location("coordinator", text)
     return _folder(text)
 

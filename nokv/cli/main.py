@@ -44,7 +44,6 @@ from nokv.cli.streams import (
     is_output_unread,
     protect_standard_error,
     replace_closed_output,
-    shield_output_from_tikv,
 )
 from nokv.env.collector import begin_startup
 from nokv.env.descriptors import fill_standard_descriptors
@@ -370,7 +369,6 @@ def run_command(
     fill_standard_descriptors()
     protect_standard_error()
     replace_closed_output()
-    shield_output_from_tikv()
     with _terminating_cleanly():
         return _run_command(command, argv, name, report)
 

@@ -18,9 +18,10 @@ __all__ = [
     "discard_output",
     "is_input_a_script",
     "is_output_unread",
+    "output_descriptor",
     "protect_standard_error",
     "replace_closed_output",
-    "shield_output_from_tikv",
+    "shield_output_from",
 ]
 
 _SHELLS = (b"sh", b"ash", b"bash", b"dash", b"ksh", b"mksh", b"zsh")
@@ -70,17 +71,21 @@ def replace_closed_output() -> None:
         sys.stdout = io.TextIOWrapper(_Closed(), "utf-8", write_through=True)
 
 
-def shield_output_from_tikv() -> None:
-    """If the command names a TiKV, give its results another descriptor, and make descriptor 1 a copy of 2.
+def shield_output_from(address: str) -> None:
+    """If this is the address of a TiKV, give the results another descriptor, and make descriptor 1 a copy of 2.
 
     The package tikv-client writes its log to descriptor 1, where it would end up among exported rows."""
     global _output
-    words = *sys.argv, os.environ.get("NOKV_DB", ""), os.environ.get("NOKV_COORDINATOR", "")
-    names_tikv = any("tikv://" in word for word in words)
-    if names_tikv and isinstance(old := sys.stdout, io.TextIOWrapper) and old is sys.__stdout__:
+    if address.startswith("tikv://") and isinstance(old := sys.stdout, io.TextIOWrapper) and old is sys.__stdout__:
+        old.flush()
         _output = os.dup(1)
         sys.stdout = open(_output, "w", encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
         os.dup2(2, 1)
+
+
+def output_descriptor() -> int:
+    """Return the descriptor that a child process gets as its standard output."""
+    return _output
 
 
 def discard_output() -> None:

@@ -21,6 +21,7 @@ import click
 from nokv.cli.connections import is_connection_name
 from nokv.cli.locations import NAMED_TLS_DIR, use_target
 from nokv.cli.paths import TargetPath, complete_connections
+from nokv.cli.streams import shield_output_from
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -332,6 +333,7 @@ def coordinators_of(coordinators: tuple[str, ...], directory: str | None = None)
         return coordinators_at(texts[0])
     addresses = [part.strip() for text in texts for part in text.split(",") if part.strip()]
     _remember_coordinators(addresses)
+    shield_output_from(",".join(addresses))
     return addresses
 
 

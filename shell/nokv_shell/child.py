@@ -17,6 +17,7 @@ import tempfile
 from nokv import errors
 from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.main import Interrupted, cli, run_command
+from nokv.cli.streams import output_descriptor
 from nokv_shell.sinks import ReaderGone, Sink
 
 __all__ = ["run_child"]
@@ -32,7 +33,7 @@ def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: b
         with subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, str(report.fileno()), *words],
             stdin=None if reads_input else subprocess.DEVNULL,
-            stdout=None if sink.terminal else subprocess.PIPE,
+            stdout=output_descriptor() if sink.terminal else subprocess.PIPE,
             env={**os.environ, PROMPT_VARIABLE: "1" if interactive else ""},
             pass_fds=[report.fileno()],
         ) as child:

@@ -6,7 +6,7 @@ import importlib.util
 import os
 import sys
 
-from nokv.cli.streams import protect_standard_error, replace_closed_output, shield_output_from_tikv
+from nokv.cli.streams import protect_standard_error, replace_closed_output
 from nokv.env.descriptors import fill_standard_descriptors
 
 __all__ = ["main"]
@@ -17,7 +17,6 @@ def main() -> int:
     fill_standard_descriptors()
     protect_standard_error()
     replace_closed_output()
-    shield_output_from_tikv()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     missing = [name for name in ("click", "prompt_toolkit", "pygments") if importlib.util.find_spec(name) is None]
     if missing:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 import click
 
 from nokv.backup.transfer.destination import check_format
+from nokv.cli.streams import output_descriptor
 from nokv.cli.words import require_closed, tokenize
 from nokv.errors import NoKVError, UsageError
 
@@ -54,7 +55,9 @@ class _Program(Sink):
         super().__init__(self._feed)
         self._line = line
         environment = {**defaults, **os.environ}
-        self._process = subprocess.Popen(["/bin/sh", "-c", line], stdin=subprocess.PIPE, bufsize=0, env=environment)
+        self._process = subprocess.Popen(
+            ["/bin/sh", "-c", line], stdin=subprocess.PIPE, stdout=output_descriptor(), bufsize=0, env=environment
+        )
 
     def _feed(self, text: str) -> None:
         assert self._process.stdin is not None

@@ -316,3 +316,5 @@ def test_the_log_of_the_tikv_package_stays_out_of_the_results(tikv: str) -> None
         db.put(b"k", b"stored")
     command = [sys.executable, "-m", "nokv.cli", "get", "k", "--db", tikv]
     assert subprocess.run(command, stdout=subprocess.PIPE, text=True, cwd=ROOT, check=True).stdout == "stored\n"
+    command = [sys.executable, "-m", "nokv.cli", "shell", "--db", tikv, "-c", "get k | cat"]
+    assert subprocess.run(command, stdout=subprocess.PIPE, text=True, cwd=ROOT, check=True).stdout == "stored\n"

@@ -17,6 +17,7 @@ from nokv.cli.host import Data
 from nokv.cli.notation import any_shape_option, key_text, typed_choice, typed_option
 from nokv.cli.selection import select
 from nokv.cli.shapes import JSON_SHAPES, value_shape
+from nokv.cli.streams import output_descriptor
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.errors import NoKVError, PreconditionFailed
 
@@ -85,7 +86,9 @@ def _draft(content: bytes, suffix: str) -> Iterator[Path]:
 def _run_editor(path: Path) -> None:
     """Run the user's editor on the file and wait for it. A shell starts it, because EDITOR may have arguments."""
     command = os.environ.get("EDITOR") or os.environ.get("VISUAL") or "vi"
-    with subprocess.Popen(["/bin/sh", "-c", f"{command} {shlex.quote(str(path))}"]) as editor:
+    with subprocess.Popen(
+        ["/bin/sh", "-c", f"{command} {shlex.quote(str(path))}"], stdout=output_descriptor()
+    ) as editor:
         try:
             editor.wait()
         except KeyboardInterrupt:
