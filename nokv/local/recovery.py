@@ -70,7 +70,10 @@ async def recover_machine(
     was_running = any(process.is_running for process in _servers(machine))
     place = machine.meta_root_place()
     if place is not None and not machine.role("meta-root") and machine.files.exists(place.workdir):
-        await machine.replan()  # An interrupted run has rebuilt the log, and has not yet described its server.
+        # An interrupted run has rebuilt the log, and has not yet described its server.
+        if goal.dry_run:
+            raise PreconditionFailed("a recovery of this machine was interrupted", hint="run this without --dry-run")
+        await machine.replan()
     try:
         await machine.start(_names(machine, "meta-root"))
         await machine.start(_names(machine, "coordinator"))
