@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from nokv.env.paths import exists
 from nokv.errors import UsageError
 from nokv.rpc.roles import Role, parse_role
 
@@ -51,7 +52,7 @@ def links(url: str, tokens: Iterable[Token], *, drills: bool) -> dict[str, str]:
 
 def load_tokens(path: Path) -> list[Token]:
     """Read a token file. If it does not exist, create it with a reader's and an admin's token."""
-    if not path.exists():
+    if not exists(path):
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as new:
             lines = [f"{token.name} {token.role} {token.secret}\n" for token in new_tokens()]
             new.write("# NAME ROLE TOKEN\n" + "".join(lines))

@@ -10,7 +10,7 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["expand_home", "local_path", "unused_path"]
+__all__ = ["exists", "expand_home", "local_path", "unused_path"]
 
 # A host name or an IPv6 address in brackets, and a port.
 _HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
@@ -72,3 +72,14 @@ def unused_path(path: str) -> str:
         number += 1
         found = f"{path}-{number}"
     return found
+
+
+def exists(path: str | os.PathLike[str]) -> bool:
+    """Like `os.path.exists`, but raise PermissionError if a folder on the way hides the answer."""
+    try:
+        os.stat(path)
+    except PermissionError:
+        raise
+    except OSError, ValueError:
+        return False
+    return True

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from nokv.engine.directory.privacy import is_private
+from nokv.env.paths import exists
 from nokv.rpc.certificates import CA_DAYS, DAYS_MAX, IDENTITY_DAYS, init_ca, issue, require_cryptography
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE
@@ -36,7 +37,7 @@ def needs_authority(workdirs: Iterable[str]) -> bool:
 def issue_missing(ca: Path, identities: Mapping[str, tuple[list[str], Role]], *, private: bool) -> None:
     """Create the authority and the certificates that are missing. `identities` has the hosts and role of each name."""
     now = PRIVATE_SINCE if private else datetime.datetime.now(datetime.UTC)
-    if not (ca / CA_FILE).exists():
+    if not exists(ca / CA_FILE):
         init_ca(ca, days=DAYS_MAX if private else CA_DAYS, resume=private, now=now)
     for name, (hosts, role) in identities.items():
         if not (ca / name / CERTIFICATE_FILE).exists():

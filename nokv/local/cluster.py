@@ -37,7 +37,7 @@ import nokv
 from nokv.client.description import CLIENT, FORMAT, client_tls_dir, read_description
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
-from nokv.env.paths import local_path
+from nokv.env.paths import exists, local_path
 from nokv.env.platform import LINUX
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
@@ -374,11 +374,11 @@ class LocalCluster:
     @staticmethod
     def prepare_directory(path: Path) -> None:
         """Create the directory for a new cluster. Raise PreconditionFailed if it holds a cluster or a database."""
-        if (path / DESCRIPTION_FILE).exists():
+        if exists(path / DESCRIPTION_FILE):
             raise PreconditionFailed(
                 f"{path} already holds a cluster", hint=f"nokv cluster status --db {shlex.quote(str(path))}"
             )
-        if (path / SITE_FILE).exists() and (path / "ca.crt").exists():
+        if exists(path / SITE_FILE) and exists(path / "ca.crt"):
             hint = f"name one of them: nokv cluster up --db {shlex.quote(str(path / 'node-1'))}"
             raise PreconditionFailed(f"{path} holds the folders of several machines", hint=hint)
         if _is_database(path):

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from nokv.api.hints import Hint, Needs
-from nokv.env.paths import local_path
+from nokv.env.paths import exists, local_path
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
 from nokv.local.leftovers import undo_mistaken_start
@@ -64,7 +64,7 @@ def machine_of(cluster: LocalCluster) -> Machine | None:
 def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], None]) -> LocalCluster:
     """Describe this machine's processes, and stop those that run in another way. `given` has the user's options."""
     path = Path(local_path(directory)).absolute()
-    if (path / "cluster.json").exists():
+    if exists(path / "cluster.json"):
         cluster = LocalCluster.load(path)
         with cluster.locked():
             if cluster.machine is not None and cluster.machine.number:

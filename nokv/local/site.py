@@ -31,6 +31,7 @@ import msgspec
 
 from nokv.api.hints import Hint, Needs
 from nokv.env.files import OsFiles
+from nokv.env.paths import exists
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, Machine, Outside
@@ -221,7 +222,7 @@ def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earli
     make_private_directory(directory)
     _write(directory / SITE_FILE, site)
     now = datetime.datetime.now(datetime.UTC)
-    if not (directory / CA_FILE).exists():
+    if not exists(directory / CA_FILE):
         init_ca(directory, resume=True, now=now, name=f"NoKV CA {now:%Y-%m-%d %H:%M:%S}" if earlier else "NoKV CA")
     if earlier is not None:  # The folders trust both authorities, so that they can be exchanged one by one.
         own = (directory / CA_FILE).read_bytes()
@@ -310,7 +311,7 @@ def site_locked(directory: Path, say: Callable[[str], None]) -> Iterator[None]:
 def load_site(directory: Path) -> Site:
     """Return the site in `directory`, which is empty if there is none yet."""
     path = directory / SITE_FILE
-    if not path.exists():
+    if not exists(path):
         names = set(os.listdir(directory) if directory.exists() else ())
         if others := sorted(names - {CA_FILE, CA_KEY_FILE, f"{SITE_FILE}.tmp"}):
             raise PreconditionFailed(f"{directory} holds something else: {others[0]}", hint="name a new directory")

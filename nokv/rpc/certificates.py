@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from nokv.env.paths import exists
 from nokv.env.whole import make_private_directory, replacing
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.rpc.roles import UNIT_PREFIX, Role, parse_role, role_of_units
@@ -227,7 +228,7 @@ def _load_ca(path: Path) -> tuple[x509.Certificate, Any]:
     from cryptography import x509
 
     for file in (path / CA_FILE, path / CA_KEY_FILE):
-        if not file.exists():
+        if not exists(file):
             raise NotFound(f"{path} has no {file.name}", hint=f"nokv cert init {shlex.quote(str(path))}")
     key = _load_key(path)
     try:

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from nokv.env.paths import expand_home
+from nokv.env.paths import exists, expand_home
 from nokv.errors import NotSupported, NotTrusted, UsageError
 from nokv.rpc.keyring import find_certificate
 
@@ -209,7 +209,7 @@ class Tls:
         files = self.files
         # 1. Check that the files exist, and that the key is private.
         for path in files.paths():
-            if not path.is_file():
+            if not (exists(path) and path.is_file()):
                 raise self._missing(path)
             if path.stat().st_size > PEM_BYTES_MAX:
                 raise UsageError(f"{path} is too large for a PEM file")

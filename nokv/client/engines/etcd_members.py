@@ -161,7 +161,7 @@ class Members:
 def _system_context() -> ssl.SSLContext:
     """Return the TLS settings for etcds:// without a certificate folder, which trust the system's authorities."""
     context = ssl.create_default_context()
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # It refuses an authority that `openssl req -x509` has made.
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols(["h2"])
     return context

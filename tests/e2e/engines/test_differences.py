@@ -141,6 +141,19 @@ def test_etcd_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             assert db[b"k"] == b"v"
 
 
+def test_etcd_with_a_certificate_that_openssl_has_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    authority = ["-subj", "/CN=authority", "-keyout", "ca.key", "-out", "ca.crt"]
+    server = ["-subj", "/CN=etcd", "-keyout", "tls.key", "-out", "tls.crt", "-CA", "ca.crt", "-CAkey", "ca.key"]
+    server += ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    for options in (authority, server):
+        subprocess.run([*request, *options], cwd=tmp_path, check=True, capture_output=True)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    files = f"--cert-file={tmp_path}/tls.crt", f"--key-file={tmp_path}/tls.key"
+    with real_etcd(tmp_path, *files, scheme="https") as (host, _), connect(f"etcds://{host}") as db:
+        assert db.setdefault(b"k", b"v") == b"v"
+
+
 def test_what_tikv_cannot_do_is_refused_by_name(tikv: str) -> None:
     with connect(tikv) as db:
         for name, verb in {

@@ -22,13 +22,12 @@ import types
 import typing
 import uuid
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 import numpy
 import pydantic
 import pytest
-from typing_extensions import TypedDict  # pydantic refuses that of Python 3.11
 
 import nokv
 import nokv.aio

@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -126,3 +128,17 @@ def test_commands_expand_a_tilde_and_refuse_an_address(home, monkeypatch):
     for words in (("etcd", "--workdir"), ("backup", "restore", "~/backups", "--workdir"), ("cluster", "up", "--dir")):
         assert "is an address" in call(*words, "nokv://127.0.0.1:1").stderr
     assert not os.listdir()
+
+
+def test_a_folder_that_may_not_be_read_is_not_taken_for_an_empty_one(tmp_path):
+    program = """if True:
+        import os
+        from nokv.rpc.tls import load_tls
+        if os.getuid() == 0:
+            os.setuid(65534)
+        load_tls("certificates")
+    """
+    (tmp_path / "certificates").mkdir(mode=0)
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    (tmp_path / "certificates").chmod(0o700)
+    assert "Permission denied" in done.stderr

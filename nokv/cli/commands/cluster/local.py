@@ -41,6 +41,7 @@ from nokv.cli.target import (
     load_cluster,
     tls_option,
 )
+from nokv.env.paths import exists
 from nokv.errors import NotFound, Unavailable, UsageError
 from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
@@ -76,7 +77,7 @@ LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed", 
 
 def _is_described(directory: str = ".") -> bool:
     """Return True if the directory holds the description of a cluster."""
-    return Path(directory, DESCRIPTION).exists()
+    return exists(Path(directory, DESCRIPTION))
 
 
 def dir_option[F: Callable[..., Any]](function: F) -> F:

@@ -10,6 +10,7 @@ import click
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, name_of
 from nokv.cli.output import note
+from nokv.env.paths import exists
 from nokv.errors import UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.machine import check_owner
@@ -42,7 +43,7 @@ def reset(directory: str, confirm: str) -> None:
     from nokv.local.leftovers import set_aside
 
     path = Path(directory)
-    is_site = (path / SITE_FILE).exists()
+    is_site = exists(path / SITE_FILE)
     folders = [file.parent for file in sorted(path.glob(f"*/{MEMBERS_FILE}"))] if is_site else [path]
     described = [LocalCluster.load(folder) for folder in folders]
     for machine in described:

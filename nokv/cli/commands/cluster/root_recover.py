@@ -12,6 +12,7 @@ from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option, quoted
 from nokv.cli.target import POSITIVE, current_admin, current_tls_dir, parse_peers, tls_option
+from nokv.env.paths import exists
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRecovery
@@ -86,7 +87,7 @@ def _steps_in_folder(workdir: str) -> list[str]:
 
     # The directory must be that of a meta-root in the description of the folder around it.
     folder = Path(workdir).absolute().parent
-    if not (folder / "cluster.json").exists():
+    if not exists(folder / "cluster.json"):
         return []
     local = LocalCluster.load(folder)
     if not any(Path(record.workdir).name == Path(workdir).name for record in local.role("meta-root")):

@@ -12,7 +12,7 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_nam
 from nokv.cli.options import wait_option
 from nokv.cli.output import emit, output_option
 from nokv.cli.progress import ProgressLine
-from nokv.env.paths import local_path
+from nokv.env.paths import exists, local_path
 from nokv.errors import NotFound
 from nokv.local.changes import SiteGoal, change_site
 from nokv.local.cluster import LocalCluster
@@ -86,7 +86,7 @@ def _asking(confirm: str) -> Callable[[str], None]:
 def _change(directory: str, goal: SiteGoal, wait_s: float, output: str) -> None:
     """Change the site in `directory`, and print the result."""
     path = Path(local_path(directory))
-    if not (path / SITE_FILE).exists():
+    if not exists(path / SITE_FILE):
         hint = Hint("cluster init {} --from FOLDER", directory, needs=Needs.NOTHING, condition="if it was lost")
         raise NotFound(f"{directory} holds no site", hint=hint)
     with ProgressLine() as line:

@@ -82,6 +82,7 @@ class Remote:
         host, _port = self._address
         try:
             context = ssl.create_default_context(cafile=self._options.get("ssl_ca_certs"))
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # It refuses an authority of `openssl req -x509`.
             if "ssl_certfile" in self._options:
                 context.load_cert_chain(self._options["ssl_certfile"], self._options.get("ssl_keyfile"))
         except OSError as error:
