@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import threading
 from bisect import bisect_left
 from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from types import SimpleNamespace
 from unittest import mock
@@ -631,9 +633,16 @@ async def test_other_clients_go_on_beside_a_long_command(monkeypatch, line, othe
         await command(database, f"SADD set {numbers}", f"RPUSH list x {numbers} x")
         if line == "KEYS *":
             await command(database, f"MSET {numbers.replace(' ', ' x ')} x")
+    # The only thread is kept busy, because a call that it finishes at once would not suspend its task.
+    thread_is_free, executor = threading.Event(), ThreadPoolExecutor(1)
+    executor.submit(thread_is_free.wait, 60)
+    asyncio.get_running_loop().set_default_executor(executor)
     first = submit(line)
     await asyncio.sleep(0)  # It has its snapshot now.
-    await asyncio.gather(submit(other), first)
+    second = submit(other)
+    await asyncio.sleep(0)
+    thread_is_free.set()
+    await asyncio.gather(second, first)
     is_read = not resolve(line.encode().split()).writes
     assert replies[0][0] == (other if goes_on or is_read else line)
     for text, reply in reversed(replies) if is_read else replies:
