@@ -440,7 +440,10 @@ def test_one_history_from_a_directory_through_a_recovery_and_back(tmp_path):
 def test_a_follower_of_the_previous_release_is_upgraded_in_its_chain(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     data, place, log = tmp_path / "data", tmp_path / "place", tmp_path / "old.log"
-    words = [environment_of("0.9.0") / "bin" / "nokv", "backup", "follow", place, "--db", data, "--source", "shop"]
+    programs = environment_of("0.9.0") / "bin"
+    # A database that this release creates has an id, and never continues the backups without one.
+    subprocess.run([programs / "python", "-c", "import nokv; nokv.open('data').close()"], cwd=tmp_path, check=True)
+    words = [programs / "nokv", "backup", "follow", place, "--db", data, "--source", "shop"]
     with nokv.open(data) as db, open(log, "w") as errors, subprocess.Popen(words, stderr=errors, cwd=tmp_path) as old:
         try:
             until(lambda: "following" in log.read_text())
