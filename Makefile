@@ -189,14 +189,14 @@ ASAN_TESTS_BESIDE ?= tests/e2e/redis_gateway $(addprefix tests/unit/,gateways/re
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
-ASAN_PYTEST = ../../$(PY) $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider --timeout 900 \
+ASAN_PYTEST = "$(abspath $(PY))" $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider --timeout 900 \
   -m "(not long or long(ci=True) or counted) and not e2e" $(PYTEST_ARGS)
 ASAN_COPIED := nokv shell bench tests docs proto README.md LICENSE pyproject.toml setup.py
 build-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
 	find $(ASAN_COPIED) -name __pycache__ -prune -o ! -type d ! -name '*.so' ! -path 'nokv/_ext/*.c' -print | \
 	  tar -cf - -T - | tar -xf - -C build/asan
-	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 ../../$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
+	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 "$(abspath $(PY))" setup.py --quiet build_ext --inplace --parallel $(JOBS)
 	$(PY) -m compileall -q build/asan/nokv   # This would take several times as long under the sanitizers.
 
 test-asan: build-asan
