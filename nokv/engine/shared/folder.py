@@ -399,7 +399,8 @@ class Folder:
             closing = None
             if not self._is_helper:
                 with contextlib.suppress(OSError):
-                    closing = stack.enter_context(contextlib.closing(self.open_page()))
+                    closing = self.open_page()
+                    stack.callback(closing.close)  # On Python 3.15, `enter_context` would import `inspect`.
                     closing.mark(CLOSING_BYTE)
 
             # 2. Give up the locks and the slot.
@@ -444,11 +445,13 @@ class Folder:
         """Keep other processes from joining and leaving during the block, and yield True. Yield False if the folder is
         gone or a stopped process has locked it."""
         with collector_paused, contextlib.ExitStack() as stack:
+            gate = self._gate(DYING_S)
             try:
-                stack.enter_context(self._gate(DYING_S))
+                gate.__enter__()  # On Python 3.15, `enter_context` would import `inspect`.
             except OSError, Busy, Locked, UsageError:
                 locked = False
             else:
+                stack.callback(gate.__exit__, None, None, None)
                 locked = True
             yield locked
 
