@@ -16,7 +16,7 @@ from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from nokv._ext.db.inline import ChunkedScan
+from nokv._ext.db.inline import DEFERRED, ChunkedScan
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
 from nokv.api.arguments import as_bytes
@@ -48,7 +48,18 @@ class AsyncScan[T](ChunkedScan):
     if TYPE_CHECKING:
 
         def __aiter__(self) -> AsyncScan[T]: ...
-        async def __anext__(self) -> T: ...
+
+    async def __anext__(self) -> T:
+        # This is not compiled, because only a coroutine of Python returns its result without raising StopIteration.
+        item: T
+        while (item := self._next_item()) is DEFERRED:
+            if self._ended:
+                raise StopAsyncIteration
+            if not self._take_inline():
+                await self._next_chunk()
+            elif self._host.must_pause:
+                await self._host.pause()
+        return item
 
     async def _next_chunk(self) -> None:
         """Add one more chunk from a thread. After an error, every later call raises UsageError."""

@@ -148,14 +148,10 @@ cdef class ChunkedScan:
     def __aiter__(self):
         return self
 
-    async def __anext__(self):
-        while self.position == len(self.items):
-            if self._ended:
-                raise StopAsyncIteration
-            if not self.take_inline():
-                await self._next_chunk()
-            elif self._host.must_pause:
-                await self._host.pause()
+    def _next_item(self):
+        """Return the next item that has been fetched, or DEFERRED if there is none."""
+        if self.position == len(self.items):
+            return deferred
         item = self.items[self.position]
         self.items[self.position] = None
         self.position += 1
