@@ -78,7 +78,7 @@ def shield_output_from(address: str) -> None:
     global _output
     if address.startswith("tikv://") and isinstance(old := sys.stdout, io.TextIOWrapper) and old is sys.__stdout__:
         old.flush()
-        _output = os.dup(1)
+        _output = os.dup(1)  # It stays open until the process ends.
         sys.stdout = open(_output, "w", encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
         os.dup2(2, 1)
 

@@ -45,7 +45,7 @@ class Tagged(TypedDict):
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):  # noqa: UP046
+class Box(Generic[T]):  # noqa: UP046 (users still write this form)
     content: T
 
 
@@ -84,7 +84,7 @@ def test_its_items_must_still_come_back(stored, kind, value):
         stored(kind, value)
 
 
-class Measurement(pydantic.BaseModel, Generic[T], extra="allow"):  # noqa: UP046
+class Measurement(pydantic.BaseModel, Generic[T], extra="allow"):  # noqa: UP046 (users still write this form)
     at: datetime = AT
     vector: Vector | None = None
     levels: dict[str, list[TypeAliasType("Level", Rounded)]] = {}

@@ -101,7 +101,7 @@ class Office(tzinfo):
 
 
 @dataclasses.dataclass
-class Job(Generic[T]):  # noqa: UP046
+class Job(Generic[T]):  # noqa: UP046 (users still write this form)
     text: T
 
     def __post_init__(self):

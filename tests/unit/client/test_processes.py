@@ -21,7 +21,7 @@ from nokv.client.aio import arguments_of
 
 FORKED = """
 import gc, os, sys, threading, unittest, warnings, nokv
-warnings.filterwarnings("ignore", ".* is multi-threaded")  # Python 3.12 and later warn about this fork
+warnings.filterwarnings("ignore", ".* is multi-threaded")  # Python warns about this fork
 if sys.argv[2] == "in C":  # uWSGI forks without calling the hooks. To do just that here could leave the GIL locked.
     register = os.register_at_fork
     def register_others(**hooks):

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def run(program: str, path: Path) -> subprocess.CompletedProcess[str]:
-    """Run a program, ignoring Python 3.12's warning about forking with threads, which these tests do on purpose."""
+    """Run a program, ignoring Python's warning about forking with threads, which these tests do on purpose."""
     environment = {**without_leaks(), "PYTHONPATH": str(ROOT)}
     return subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, str(path)],

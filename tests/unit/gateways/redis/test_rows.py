@@ -640,7 +640,7 @@ async def test_other_clients_go_on_beside_a_long_command(monkeypatch, line, othe
     first = submit(line)
     await asyncio.sleep(0)  # It has its snapshot now.
     second = submit(other)
-    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # It runs now, unless it has to wait for the long command.
     thread_is_free.set()
     await asyncio.gather(second, first)
     is_read = not resolve(line.encode().split()).writes
