@@ -403,7 +403,9 @@ class Fingerprint:
             return f"{self._class_name(cls)}({_module_name(getattr(value, '__module__', None))!r},{parts!r})"
         make, arguments, state, items, pairs = (*parts, None, None, None)[:5]
         # A method that makes the object is only named, because its code and `self` say nothing about the value.
-        texts = [repr(getattr(make, "__qualname__", None)), self.text(arguments), self.text(state, usage)]
+        # A partial has no name, and holds the keyword arguments.
+        maker = repr(make.__qualname__) if hasattr(make, "__qualname__") else self.text(make)
+        texts = [maker, self.text(arguments), self.text(state, usage)]
         texts += [self.text(list(items or ())), self._members(value, dict(pairs or ()), usage)]
         has_chosen_parts = kind.has_pickle_hook and is_library(cls.__module__, self._package)
         attributes = "" if has_chosen_parts else self._attributes(value, kind, usage)

@@ -12,6 +12,7 @@ import io
 import itertools
 import json
 import math
+import operator
 import os
 import random
 import sqlite3
@@ -363,6 +364,7 @@ def test_arguments_that_pickle_would_not_tell_apart_share_nothing(cache):
         (with_cause, lambda error: error.__cause__.args[0]),
         (lambda value: functools.cache(lambda: value), lambda function: function()),
         (lambda value: numpy.frompyfunc(lambda _: value, 1, 1), lambda function: function(0)),
+        (lambda value: operator.methodcaller("split", maxsplit=value), lambda split: len(split("a b c")) - 1),
     ):
         memoized = cache.memoize()(read)
         assert [memoized(make(value)) for value in (1, 2)] == [1, 2]
