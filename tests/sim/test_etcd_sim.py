@@ -157,6 +157,35 @@ async def test_strangers_and_twins_are_refused(world: EtcdWorld) -> None:
 
 
 @pytest.mark.long(ci=True)
+@pytest.mark.parametrize(("original_at", "restored"), [(4, ()), (4, (1, 2)), (3, (2, 3))])
+def test_a_twin_is_refused_without_a_leader(original_at: int, restored: tuple[int, ...]) -> None:
+    """The original has moved to an address that the roster lacks, or is itself restored and votes."""
+
+    @scenario()
+    async def steps(world: EtcdWorld) -> None:
+        backups = {node_id: copied(world.members[node_id].files, node_id) for node_id in restored}
+        await asyncio.sleep(RENEW_S + 2 if restored else 0)
+        for node_id, member in world.members.items():
+            member.kill()
+            member.files = backups.get(node_id, member.files)
+        if original_at != 3:
+            world.machine(original_at, 3).files = world.members.pop(3).files
+        world.network.loss = 1.0  # The members answer questions, but elect no leader.
+        for member in world.members.values():
+            member.start()
+        await asyncio.sleep(10)
+        assert all(member.server.node.raft for member in world.members.values())
+
+        twin = world.machine(5, 3)
+        twin.files = copied(world.members[original_at].files, 1)
+        twin.start()
+        await world.until(lambda: twin.refusal or (twin.running and twin.server.node.raft))
+        assert f"member 3 runs at m{original_at}:2379" in str(twin.refusal)
+
+    steps()
+
+
+@pytest.mark.long(ci=True)
 @scenario()
 async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: EtcdWorld) -> None:
     old = copied(world.members[2].files, 1)
@@ -379,7 +408,7 @@ async def test_members_of_a_release_before_0_4_are_refused(world: EtcdWorld) -> 
     leader, follower = world.members[world.leader()], world.members[world.leader() % 3 + 1]
     with pytest.raises(RpcError, match="stop every process of the cluster"):
         await leader.server.membership.status(Introduction(follower.config.node_id, "", ""))
-    with patch("nokv.gateways.etcd.member.membership.MemberStatus", lambda *fields, extends: MemberStatus(*fields)):
+    with patch("nokv.gateways.etcd.member.membership.MemberStatus", lambda *fields, **_: MemberStatus(*fields)):
         follower.end()
         follower.start()
         await world.until(lambda: follower.refusal)

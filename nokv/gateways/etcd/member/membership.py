@@ -224,13 +224,14 @@ class Membership:
     async def _refuse_if_original_runs(self, statuses: list[MemberStatus]) -> None:
         """Raise MemberRefused if a process with the same directory id runs where the others know this member."""
         recorded = {other.report.roots[self._id].address for other in statuses if self._id in other.report.roots}
-        for address in sorted(recorded - {"", self._peer_address}):
+        known = recorded.union(*(other.asker_addresses for other in statuses))
+        for address in sorted(known - {"", self._peer_address}):
             there = await self._peers.ask_at(address, self._introduction())
-            # It is not the original if it does not answer, has another directory, or is itself a copy.
-            if there is None or there.directory != self._driver.record.directory or there.report.copied:
+            if there is None or there.directory != self._driver.record.directory:
                 continue
-            # A process that does not take part yet may be this one, under another name.
-            if there.directory in there.report.incarnations or there.report.knows_leader or self._driver.record.copied:
+            # A process that does not take part yet may be this one under another name, unless only this one is a copy.
+            takes_part = there.directory in there.report.incarnations or there.report.knows_leader
+            if takes_part or (self._driver.record.copied and not there.report.copied):
                 raise MemberRefused(f"member {self._id} runs at {address}: stop that one first")
 
     def _obstacle_to_founding(self, statuses: list[MemberStatus]) -> str:
@@ -386,8 +387,15 @@ class Membership:
             matches={peer_id: follower.match for peer_id, follower in progress.items()},
             incarnations=self._driver.incarnations(),
         )
-        applied_index = node.machine.applied.index
-        return MemberStatus(report, me.directory, roster.origin, applied_index, node.config.token, extends=True)
+        return MemberStatus(
+            report,
+            me.directory,
+            roster.origin,
+            node.machine.applied.index,
+            node.config.token,
+            extends=True,
+            asker_addresses=tuple(self._peers.addresses(asker.node_id)),
+        )
 
     async def admit(self, asker: Introduction) -> Admission:
         """Give a peer id to a member that starts with an empty log."""

@@ -72,6 +72,8 @@ class MemberStatus:
     """The member's --initial-cluster-token."""
     extends: bool = False
     """As in `Introduction`."""
+    asker_addresses: tuple[str, ...] = ()
+    """All addresses under which the member knows the asker. The roster lacks a new one until a leader records it."""
 
 
 @dataclass(frozen=True, slots=True)
