@@ -36,6 +36,8 @@ class _Prefix(NamedTuple):
     identities: list[Identity]
     numbers: Mapping[int, int]
     """The place of each captured mutable object in the text, by its id."""
+    fingerprint: Fingerprint | None = None
+    """Keeps the temporary objects in `numbers` alive during a call, so that no part of an argument gets their ids."""
 
 
 _UNKNOWN = _Prefix("", None, [], {})
@@ -101,7 +103,7 @@ class Keys:
             fingerprint.identities,
             fingerprint.numbers,
         )
-        return prefix
+        return prefix._replace(fingerprint=fingerprint)
 
     def is_current(self, key: str, cache: object) -> bool:
         """Return True if the function still has the values with which `key` was made."""

@@ -887,6 +887,18 @@ def test_an_argument_that_is_also_captured_differs_from_its_copy(cache, by_keywo
     assert results == [True, False, True]
 
 
+@pytest.mark.parametrize("make", [lambda: {"a"}, lambda: collections.defaultdict(int)])
+def test_a_new_argument_is_not_taken_for_a_part_of_a_captured_table(cache, make):
+    table = {number: make() for number in range(200)}
+    total = cache.memoize()(lambda rows: len(table) + len(rows))
+    arguments = []
+    for _ in range(10):
+        arguments.append([[number] for number in range(50)])
+        assert total(arguments[-1]) == 250
+        assert total([make() for _ in range(50)]) == 250
+    assert cache.stats()["misses"] == 2
+
+
 LIBRARY = """
 import functools
 
