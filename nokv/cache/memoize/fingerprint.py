@@ -404,7 +404,7 @@ class Fingerprint:
         make, arguments, state, items, pairs = (*parts, None, None, None)[:5]
         # A method that makes the object is only named, because its code and `self` say nothing about the value.
         # A partial has no name, and holds the keyword arguments.
-        maker = repr(make.__qualname__) if hasattr(make, "__qualname__") else self.text(make)
+        maker = repr(name) if (name := getattr(make, "__qualname__", None)) else self.text(make)
         texts = [maker, self.text(arguments), self.text(state, usage)]
         texts += [self.text(list(items or ())), self._members(value, dict(pairs or ()), usage)]
         has_chosen_parts = kind.has_pickle_hook and is_library(cls.__module__, self._package)
@@ -530,7 +530,11 @@ class Fingerprint:
             hints += annotations.values()
         else:
             labels.append(self.function(annotations, ignored=_CLASS_SCOPE))
-        labels += (self._class_name(each) if isinstance(each, type) else self.text(each) for each in _defined(hints))
+        for each in _defined(hints):
+            if isinstance(each, type):
+                labels.append(self._class_name(each))
+            else:  # Metadata that is not mere data, such as a validator, counts only by its `repr`.
+                labels.append(self.text(each) if type(each) in _TYPE_DEFINITIONS else self._as_data(each))
         text = repr(labels).replace("__mp_main__.", "__main__.")  # the classes of a script, in a spawned process
         if not self._watched(function, "", lambda owner, _: bool(_given_attributes(owner))):
             return text
@@ -666,12 +670,14 @@ def _given_attributes(function: object) -> dict[str, Any]:
 
 
 def _defined(hints: Iterable[object]) -> Iterator[object]:
-    """Yield the classes, type parameters and aliases in these annotations, of which `repr` gives only the names."""
+    """Yield the parts of these annotations that `repr` does not identify: classes, type parameters, aliases, and the
+    metadata of `Annotated`."""
     for hint in hints:
         if type(hint) in _TYPE_DEFINITIONS or isinstance(hint, type):
             yield hint
         elif (origin := get_origin(hint)) is not None:
             yield from _defined([origin, *getattr(hint, "__args__", ())])
+            yield from getattr(hint, "__metadata__", ())
 
 
 def _library_wrappers(function: Any, package: str) -> list[CodeType]:

@@ -4,10 +4,12 @@ import builtins
 import subprocess
 import sys
 from annotationlib import Format, get_annotations
+from dataclasses import dataclass, field
 from textwrap import dedent
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Annotated, cast
 
 import msgspec
+import pydantic
 import pytest
 
 if TYPE_CHECKING:
@@ -287,3 +289,22 @@ def test_two_classes_of_one_name_differ_in_the_annotations_of_an_argument(cache)
         return function.__annotations__["amounts"].__args__[0].currency
 
     assert [currency_of(make(unit)) for unit in ("EUR", "USD")] == ["EUR", "USD"]
+
+
+@dataclass
+class Limit:
+    most: int = field(repr=False)
+
+
+def test_the_metadata_in_the_annotations_of_an_argument_counts_by_its_state(cache):
+    def make(most):
+        def pay(amount: Annotated[int, Limit(most), pydantic.Field(gt=0), msgspec.Meta(gt=0)]): ...
+
+        return pay
+
+    @cache.memoize()
+    def limit_of(function):
+        return function.__annotations__["amount"].__metadata__[0].most
+
+    assert [limit_of(make(most)) for most in (1, 2, 1)] == [1, 2, 1]
+    assert cache.stats()["hits"] == 1
