@@ -67,9 +67,10 @@ LEVELS = {
 GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("O0")))', "-ftrack-macro-expansion=0"]
 # With GCC's default limit, many `cdef inline` functions remain calls, which slows scans by a tenth.
 GCC_O2_FLAGS = ["--param=max-inline-insns-single=300"]
-# These passes take a sixth of the time of -O2, and find little in Cython's output.
-GCC_O2_FLAGS += [f"-fno-{name}" for name in ("gcse", "ipa-icf", "rerun-cse-after-loop", "schedule-insns2")]
-GCC_O2_FLAGS += ["-fno-thread-jumps", "-fno-tree-tail-merge"]
+# These passes take time, and find little in Cython's output. Jump threading is not among them, because it removes
+# Cython's temporary booleans, which are a sixth of the instructions of a read.
+SKIPPED_PASSES = ("gcse", "ipa-icf", "rerun-cse-after-loop", "schedule-insns2", "tree-tail-merge")
+GCC_O2_FLAGS += [f"-fno-{name}" for name in SKIPPED_PASSES]
 
 # The Python code of the servers and of their client relies on the GIL, so importing one of these modules enables it.
 NEED_THE_GIL = ("cluster", "redis", "rpc")
