@@ -8,6 +8,9 @@ drop unread. A *promoted* record is the unversioned value that a key had before 
 A sweep walks the family `write` without the GIL. `_examine_key` describes the versions of one key in a `Sweep`, and most keys have
 no garbage, so the GIL is taken only for those that have. Their deletes are gathered in a `Run`.
 
+A promoted record in a table is never read, because that would cost each replica a random read from the disk for every overwritten
+key. It is deleted if the table's filter says that it may exist. A needless delete changes nothing, and a compaction drops it.
+
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
 
 `find_commits` is another pass over stored records, which deletes nothing. `index_batch` does for a batch what
@@ -35,11 +38,12 @@ from nokv._ext.sst.table cimport Table
 from nokv._ext.read.version cimport Version
 from nokv._ext.read.view cimport Store, View
 
+from nokv._ext.read.view import SEQUENCE_MAX
 from nokv.errors import Corruption
 
 cdef enum:
     VERSIONS_MAX = 4                    # after this many versions of a key, seek instead of stepping
-    LOOKUP_ENTRIES = 32                 # looking for a promoted record takes as long as reading this many entries
+    LOOKUP_ENTRIES = 16                 # looking for a promoted record takes as long as reading this many entries
     DROP_ENTRIES = 2                    # deleting the garbage of a key takes as long as reading this many entries
     ENCODED_GROUP = KEY_GROUP + 1       # an encoded key consists of groups of this many bytes, each with its marker
     RANGE_KEY_REST = 1                  # the key of a range record is this many bytes longer than a whole number of groups
@@ -74,6 +78,7 @@ cdef struct Sweep:
     uint8_t plain_family                # holds the promoted record of a key, under the key without its bytes [keep, skip)
     size_t keep
     size_t skip
+    void* tables                        # the Version whose tables may hold promoted records; borrowed
     uint64_t now_ms                     # values that have expired by then are absent for every reader
     uint64_t next_ms                    # the earliest expiry among the other values
     const uint8_t* high                 # encoded; size 0: to the end of the family
@@ -97,7 +102,7 @@ cdef struct Sweep:
     int older_count                     # VERSIONS_MAX + 1 means that there are more than fit
     uint64_t rollbacks[VERSIONS_MAX]    # rollback records newer than the one that decides
     int rollback_count
-    bint hides_promoted                 # the deciding record hides a promoted one
+    bint hides_promoted                 # the deciding record may hide a promoted one
 
 
 cdef inline bint _assign(Buffer* buffer, const uint8_t* data, size_t size, size_t more) noexcept nogil:
@@ -189,6 +194,7 @@ cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
     """Examine all versions of the user key at the cursor, and move past them. Return a status."""
     cdef uint64_t ts
     cdef size_t n
+    cdef bint was_swept = False
     cdef int kind, newer = 0, status = _find_visible(c, s)
     if status != FOUND:
         return status
@@ -212,6 +218,8 @@ cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
             elif not _seek_version(c, s, s.safe):
                 return NO_MEMORY
         else:
+            if kind == WRITE_PUT and ts <= s.swept_ts:
+                was_swept = True
             if s.kind == UNDECIDED:
                 # 2. The first put or delete decides. A put counts as a delete if no reader can see it any more.
                 if kind == WRITE_PUT or kind == WRITE_DELETE:
@@ -250,7 +258,7 @@ cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
             break
     s.last.size = 0                     # the cursor may be on a record that has not been examined
     # A delete is always checked: once it is removed, a promoted record that was overlooked would be visible again.
-    if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and s.decided.commit_ts > s.swept_ts)):
+    if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and not was_swept)):
         s.lookups += 1
         return _find_promoted(plain, s)
     return FOUND
@@ -267,7 +275,7 @@ cdef Py_ssize_t _promoted_key(Sweep* s, uint8_t* out) noexcept nogil:
 
 
 cdef int _find_promoted(Cursor* c, Sweep* s) noexcept nogil:
-    """Set `s.hides_promoted` if the current key has a promoted record."""
+    """Set `s.hides_promoted` if the current key may have a promoted record. The cursor has only the memtables."""
     cdef Slice target
     cdef Py_ssize_t n
     cdef uint64_t trailer
@@ -284,6 +292,8 @@ cdef int _find_promoted(Cursor* c, Sweep* s) noexcept nogil:
     if c.valid and c.key.size == target.size and memcmp(c.key.data, target.data, <size_t>n + 1) == 0:
         trailer = read_trailer(c.key.data + n + 1)
         s.hides_promoted = (trailer & KIND_MASK) != KIND_DELETE
+    else:
+        s.hides_promoted = (<Version>s.tables).may_hold(target.data, <size_t>n + 1)
     return FOUND if c.status == CURSOR_OK else BAD_CURSOR
 
 
@@ -435,7 +445,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     if keep > skip or deleted_below > safe:
         raise ValueError("sweep: keep must not exceed skip, nor deleted_below the safe point")
     core.check_open()
-    cdef View view = core._view
+    cdef View view = core._view, memtables
     memset(&s, 0, sizeof(Sweep))
     s.family = <uint8_t>write_family
     s.sequence = sequence
@@ -445,6 +455,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     s.plain_family = plain_family
     s.keep = keep
     s.skip = skip
+    s.tables = <void*>view.version
     s.now_ms = min(now_ms, safe >> LOGICAL_BITS)
     s.next_ms = NEVER
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
@@ -454,7 +465,8 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     c = core.open_cursor(view, sequence, cached=False)
     try:
         if promoted:
-            plain = core.open_cursor(view, sequence, cached=False)
+            memtables = _newer_than(view, SEQUENCE_MAX)
+            plain = core.open_cursor(memtables, sequence, cached=False)
         _seek_first(c, &s, low)
         while status == FOUND:
             # 1. Pass the keys without garbage.

@@ -62,6 +62,8 @@ cdef class Version:
     # first table that may hold the key (`hint.lead`), and returns that table or NULL.
     cdef void prefetch_filters(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
     cdef TableData* find_lead(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
+    # Return False if no table has an entry of `prefix`. This reads only filters, and needs no GIL.
+    cdef bint may_hold(self, const uint8_t* prefix, size_t prefix_size) noexcept nogil
     cdef int cursor_count(self) noexcept nogil                          # how many cursors add_cursors makes
     # Return the number of cursors made, or a negative CursorStatus and make none. See sst/tablecursor.pxd for `cached`.
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil

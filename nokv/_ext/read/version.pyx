@@ -40,7 +40,7 @@ from nokv._ext.sst.records cimport prefetch_lines
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
 from nokv._ext.sst.table cimport Table
 from nokv._ext.sst.tablecursor cimport table_cursor, table_cursor_keep_packed, table_cursor_reset
-from nokv._ext.sst.tableparts cimport PART_FILTER, nokv_parts
+from nokv._ext.sst.tableparts cimport PART_FILTER, need, nokv_parts
 
 from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, InvariantError
@@ -228,6 +228,15 @@ cdef inline TableData* table_for_key(const Level* level, const uint8_t* prefix, 
     return level.tables[index] if index < level.count else NULL
 
 
+cdef bint table_may_hold(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
+    """Return False if the key is outside the table's range, or its filter excludes it. A damaged filter excludes nothing."""
+    if compare_bytes(prefix, size, t.smallest.data, t.smallest.size) < 0:
+        return False
+    if compare_bytes(prefix, size, t.largest.data, t.largest.size) > 0:
+        return False
+    return need(t, PART_FILTER) != CURSOR_OK or filter_may_hold(t.filter, t.filter_lines, hash)
+
+
 cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size, uint64_t hash, Hint* hint) noexcept nogil:
     """Find the tables that a get has to ask and prefetch their filters, so that these cache misses overlap."""
     cdef TableData* t
@@ -388,6 +397,19 @@ cdef class Version:
                 find_place(t, Slice(prefix, prefix_size), hash, &hint.lead)
                 return t
         return NULL
+
+    cdef bint may_hold(self, const uint8_t* prefix, size_t prefix_size) noexcept nogil:
+        cdef uint64_t hash = filter_hash(prefix, prefix_size)
+        cdef TableData* t
+        cdef int i
+        for i in range(self.data[0].count):
+            if table_may_hold(self.data[0].tables[i], prefix, prefix_size, hash):
+                return True
+        for i in range(self.filled_count):
+            t = table_for_key(self.filled_levels[i], prefix, prefix_size)
+            if t != NULL and table_may_hold(t, prefix, prefix_size, hash):
+                return True
+        return False
 
     cdef int cursor_count(self) noexcept nogil:
         return self.data[0].count + self.filled_count if self.level_count else 0

@@ -185,6 +185,50 @@ def test_a_step_counts_the_search_for_promoted_records_and_does_not_repeat_it_fo
     assert 5 < removed(swept_ts=4) < 25
 
 
+@pytest.mark.parametrize("compacted", [False, True])
+def test_promoted_records_in_tables_go_without_being_read(tmp_path: Path, compacted: bool) -> None:
+    """Most blocks of the promoted table are damaged, so a sweep that read them would raise."""
+    rng = Random(0)
+    keys = [b"%05d" % number for number in range(0, 10_000, 2)]
+    versions = Versions(tmp_path / "db")
+    with versions.db as db:
+        db.put_many((key, rng.randbytes(200)) for key in keys)
+        db.compact() if compacted else db.flush()
+    table = max((tmp_path / "db").rglob("*.sst"), key=lambda path: path.stat().st_size)
+    size = table.stat().st_size
+    with table.open("r+b") as file:
+        file.seek(size // 10)
+        file.write(bytes(size * 7 // 10))
+
+    versions = Versions(tmp_path / "db")
+    with versions.db as db:
+        overwritten, deleted, untouched = keys[1000:1500], keys[1500:2000], keys[2000]
+        new = [b"%05d" % number for number in range(2001, 4000, 2)]
+        for key in overwritten + new:
+            versions.put(key, 5, b"new")
+        for key in deleted:
+            versions.mark(key, 5, DELETE)
+        before = db.sequence
+        assert versions.sweep(9) == 5
+        assert db.get_many(overwritten + deleted) == [None] * 1000
+        with pytest.raises(Corruption):
+            db.get(untouched)
+        assert db.sequence - before < len(overwritten) + 2 * len(deleted) + len(new) // 20
+
+
+def test_a_key_that_is_written_again_gets_no_second_delete_of_its_promoted_record(versions: Versions) -> None:
+    db, families = versions.db, (versions.write.id, versions.default.id)
+    db.put(b"key", b"promoted")
+    db.flush()
+    versions.put(b"key", 5, b"first")
+    versions.sweep(9)
+    db.flush()
+    versions.put(b"key", 15, b"second")
+    batch = WriteBatch()
+    sweep(db, db.sequence, b"", b"", 19, *families, promoted=True, limit=400, batch=batch, swept_ts=9)
+    assert len(batch) == 1 and db.get(b"key") is None
+
+
 def test_a_sample_of_a_batch_has_only_keys_of_commit_records_and_no_bias(versions: Versions) -> None:
     batch, write = WriteBatch(), versions.write.id
     batch.put(b"a long value", b"", versions.default.id)
