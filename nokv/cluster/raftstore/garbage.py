@@ -364,8 +364,9 @@ class GarbageCollector:
             tracked.tombstones_ts = unwatched_safe
         else:
             assert section is not None
+            section_safe = min((swept.safe for swept in ranges), default=safe)
             # A replica that lags may still apply commits below the safe point.
-            findings = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
+            findings = SectionSweep(section, section.unswept, now_ns, min(section_safe, peer.applied.max_ts))
         self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
         self._sweep = _Sweep(
             kind=kind,

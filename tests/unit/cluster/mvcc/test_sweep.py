@@ -15,6 +15,7 @@ from nokv._ext.cluster.sweep import sample_keys, sweep
 from nokv._ext.cluster.walk import Walk
 from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 from nokv.errors import Corruption
+from nokv.testing.executor import StepExecutor
 from tests.counts import count
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, STORE
@@ -25,7 +26,8 @@ MS = 1 << 18  # a millisecond of timestamps
 
 class Versions:
     def __init__(self, path: Path) -> None:
-        self.db = nokv.open(path)
+        # A sweep's result depends on what has been flushed, so no thread may change that between two sweeps.
+        self.db = nokv.open(path, executor=StepExecutor(inline=True))
         for name in MVCC_FAMILIES:
             self.db.family(name, create=True)
         self.write = self.db.family(FAMILY_WRITE)

@@ -42,6 +42,18 @@ def test_unwatched_keys_are_swept_at_once_and_watched_ones_when_their_watcher_ha
     assert store.versions() == [b"a", b"b", b"c"] and read_kept(store.db, 1) == ()
 
 
+def test_a_watcher_of_another_region_causes_no_second_delete_of_a_promoted_record(store):
+    store.db.put_many({b"a": b"promoted", b"b": b"promoted"})
+    store.db.flush()
+    watched = (b"x", b"y", 1)
+    assert sweep_to(store, store.left.write(b"a"), watched) == 1
+    store.db.flush()
+    before = store.garbage.deletes
+    assert sweep_to(store, store.left.write(b"b"), watched) == 1
+    assert store.garbage.deletes - before == 1
+    assert list(store.db.scan()) == []
+
+
 def test_a_tombstone_that_a_watcher_needs_stays_and_delays_no_other(store):
     ts = store.left.write(*KEYS)
     sweep_to(store, ts)
