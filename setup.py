@@ -67,8 +67,8 @@ LEVELS = {
 GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("O0")))', "-ftrack-macro-expansion=0"]
 # With GCC's default limit, many `cdef inline` functions remain calls, which slows scans by a tenth.
 GCC_O2_FLAGS = ["--param=max-inline-insns-single=300"]
-# These passes take time, and find little in Cython's output. Jump threading is not among them, because it removes
-# Cython's temporary booleans, which are a sixth of the instructions of a read.
+# These passes take time, and find little in Cython's output. Jump threading is not among them, because the
+# modules that read tables would run about a fifth more instructions without it.
 SKIPPED_PASSES = ("gcse", "ipa-icf", "rerun-cse-after-loop", "schedule-insns2", "tree-tail-merge")
 GCC_O2_FLAGS += [f"-fno-{name}" for name in SKIPPED_PASSES]
 

@@ -164,6 +164,7 @@ def test_a_twin_is_refused_without_a_leader(original_at: int, restored: tuple[in
     @scenario()
     async def steps(world: EtcdWorld) -> None:
         backups = {node_id: copied(world.members[node_id].files, node_id) for node_id in restored}
+        # In simulated time, the members run on for longer than RENEW_S, so that the backups become outdated.
         await asyncio.sleep(RENEW_S + 2 if restored else 0)
         for node_id, member in world.members.items():
             member.kill()
@@ -173,7 +174,7 @@ def test_a_twin_is_refused_without_a_leader(original_at: int, restored: tuple[in
         world.network.loss = 1.0  # The members answer questions, but elect no leader.
         for member in world.members.values():
             member.start()
-        await asyncio.sleep(10)
+        await asyncio.sleep(10)  # Simulated time passes without a leader, and the members begin to vote.
         assert all(member.server.node.raft for member in world.members.values())
 
         twin = world.machine(5, 3)
@@ -408,6 +409,7 @@ async def test_members_of_a_release_before_0_4_are_refused(world: EtcdWorld) -> 
     leader, follower = world.members[world.leader()], world.members[world.leader() % 3 + 1]
     with pytest.raises(RpcError, match="stop every process of the cluster"):
         await leader.server.membership.status(Introduction(follower.config.node_id, "", ""))
+    # The patch drops the fields of later releases, so that the members answer as old ones do.
     with patch("nokv.gateways.etcd.member.membership.MemberStatus", lambda *fields, **_: MemberStatus(*fields)):
         follower.end()
         follower.start()

@@ -10,7 +10,7 @@ no garbage, so the GIL is taken only for those that have. Their deletes are gath
 
 A promoted record in a table is never read, because that would cost each replica a random read from the disk for every overwritten
 key. It is deleted if the table's filter says that it may exist. A needless delete changes no value, and a compaction drops it.
-Like any garbage, it ends the reads below that key's commit, which is at or below the safe point.
+As after any other delete of a sweep, the region then refuses reads at timestamps before that key's commit.
 
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
 
