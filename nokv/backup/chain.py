@@ -46,6 +46,7 @@ __all__ = [
     "newest_chain",
     "read_chain",
     "read_tip",
+    "why_blurred",
 ]
 
 HEARTBEAT_S = 720.0
@@ -100,7 +101,7 @@ class Changes(NamedTuple):
 class Link(NamedTuple):
     """The name of an object. Together with the earlier objects, it restores the times from `since` to `until`.
 
-    That range is empty if the follower was too far behind to know the times of the object's writes."""
+    That range is empty if the times of the object's writes are unknown."""
 
     number: int
     since: int
@@ -132,6 +133,13 @@ class Span(NamedTuple):
 
     def covers(self, timestamp: int) -> bool:
         return self.since <= timestamp <= max(self.until, end_of_ms(self.until_ms))
+
+
+def why_blurred(*, is_cluster: bool) -> str:
+    """Return the reason for a gap within a chain."""
+    if is_cluster:
+        return "the cluster took writes while no coordinator answered, so their times are unknown"
+    return "the follower was too far behind to tell the times of the writes"
 
 
 def end_of_ms(ms: int) -> int:
@@ -178,7 +186,7 @@ class Chain:
             if link.since <= last.until or link.number != previous_number + 1:  # A missing object is no gap in time.
                 spans[-1] = Span(last.since, max(link.until, last.until), "")
             elif link.since <= link.until:
-                spans[-1] = last._replace(why="the follower was too far behind to tell the times of the writes")
+                spans[-1] = last._replace(why=why_blurred(is_cluster=self.base.source == "cluster"))
                 spans.append(Span(link.since, link.until, ""))
             previous_number = link.number
 

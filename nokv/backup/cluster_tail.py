@@ -7,6 +7,7 @@ takes a timestamp once a second, and asks each region for everything up to it.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from itertools import count, groupby
@@ -40,11 +41,12 @@ from nokv.cluster.keyspace import (
     intersection,
     outside_area,
 )
-from nokv.cluster.mvcc.changes import EXPIRY, RawChange
+from nokv.cluster.mvcc.changes import EXPIRY, WITH_EXPIRIES, WITH_UNDATED, RawChange
+from nokv.cluster.raftstore.meta import undated
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NotSupported, PreconditionFailed, RetryError, Unavailable, WrongCluster
 
-__all__ = ["ClusterTail", "Translator"]
+__all__ = ["Backlog", "ClusterTail", "Translator"]
 
 POLL_S = 1.0
 TIMEOUT_S = 5.0
@@ -77,10 +79,7 @@ class ClusterTail:
         self.knows_times = True
         self.private = True
         self.poll_s = POLL_S
-        self._lister = ChangeLister(self._backend.sender, with_expiries=True)
-        # The changes that `ChangeOrder` has released, in commit order. If a read fails, they wait for the next one.
-        self._released: list[RawChange] = []
-        self._released_bytes = 0
+        self._lister = ChangeLister(self._backend.sender, flags=WITH_EXPIRIES | WITH_UNDATED)
         # True after a fetch that stopped early or failed, because `_now` pins only the changes after its timestamp.
         self._pin_needs_renewal = False
 
@@ -96,7 +95,7 @@ class ClusterTail:
         self._base_resources.enter_context(closing(reader))
         self._regions = reader.regions
         self._order = ChangeOrder(ALL_KEYS, reader.timestamp)
-        self._translator = Translator(reader.catalog, reader.families)
+        self._backlog = Backlog(reader.timestamp, Translator(reader.catalog, reader.families))
         return Start(reader.timestamp, reader.timestamp, reader.families)
 
     def store_base(self, upload: Upload) -> Created:
@@ -122,17 +121,13 @@ class ClusterTail:
         if is_recovered(self._regions, regions):
             raise Broken(Ending.REPLACED, "a region has been recovered")
         self._regions = regions
-        changes = self._released
-        self._released = []
-        self._released_bytes = 0
-        until = self._order.released_ts
-        return Reading(self._translator.entries(changes), until, until, is_current=is_current)
+        return self._backlog.take(self._order.released_ts, is_current=is_current)
 
     def held_bytes(self) -> int:
         return 0  # The cluster itself limits the time for which it keeps changes.
 
     def stop_reading(self) -> None:
-        self._released = []
+        self._backlog.clear()
 
     def close(self) -> None:
         self._resources.close()
@@ -155,7 +150,7 @@ class ClusterTail:
         self._pin_needs_renewal = True  # It stays set if this fetch does not reach `now`.
         now = await self._now()
         while self._order.released_ts < now:
-            if self._released_bytes >= READ_BYTES:
+            if self._backlog.size_bytes >= READ_BYTES:
                 return False
             parts = [part for bounds in self._order.next_ranges(now) for part in self._backend.known_parts(*bounds)]
             if self._order.is_within_large_commit:  # Such a commit is fetched in key order, one part at a time.
@@ -180,9 +175,57 @@ class ClusterTail:
         if not page.has_expiries and any(change.value is not None for change in page.changes):
             hint = "upgrade all stores first (docs/guide/upgrading.md)"
             raise NotSupported("a store of an earlier release does not report expiry times", hint=hint)
-        released = self._order.add(low, high, page)
-        self._released += released
-        self._released_bytes += sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in released)
+        self._backlog.add(self._order.add(low, high, page), page.undated)
+
+
+class Backlog:
+    """The changes that `ChangeOrder` has released and no reading has yet. If a read fails, they wait for the next one.
+
+    A region that reaches no coordinator takes *undated* writes, whose timestamps lie at the beginning of the outage.
+    The state at a timestamp within such a span may have writes that were made much later, so the span must become a
+    gap. A reading therefore ends where a span begins, and again at the first timestamp after it."""
+
+    def __init__(self, after_ts: int, translator: Translator) -> None:
+        self.size_bytes = 0
+        self._translator = translator
+        self._changes: list[RawChange] = []  # in commit order
+        self._taken_ts = after_ts
+        self._spans: undated.Spans = ()  # those of all regions that do not end before `_taken_ts`
+
+    def add(self, changes: list[RawChange], spans: undated.Spans) -> None:
+        self._changes += changes
+        self.size_bytes += _size_of(changes)
+        self._spans = undated.joined(self._spans, spans) or ()
+
+    def take(self, released_ts: int, *, is_current: bool) -> Reading:
+        """Return the next reading. All changes and spans up to `released_ts` must have been added."""
+        # 1. Find the end of the reading.
+        until = released_ts
+        is_blurred = ends_blurred = False
+        if self._spans:
+            low, high = self._spans[0]
+            is_blurred = low <= self._taken_ts and low < released_ts
+            until = min(released_ts, high + 1 if is_blurred else low)
+            # A span that ends at `released_ts` may still be open. It stays, so that its next part is joined to it.
+            ends_blurred = is_blurred and until <= high
+            if is_blurred and not ends_blurred:
+                self._spans = self._spans[1:]
+        self._taken_ts = until
+
+        # 2. Take the changes up to there. Only the first parts of a large commit are later than `released_ts`.
+        is_all = until == released_ts
+        count = len(self._changes) if is_all else bisect_right(self._changes, until, key=attrgetter("commit_ts"))
+        entries = self._translator.entries(self._changes[:count])
+        del self._changes[:count]
+        self.size_bytes = _size_of(self._changes)
+        return Reading(entries, until, until, is_current and is_all, is_blurred, ends_blurred)
+
+    def clear(self) -> None:
+        self._changes, self.size_bytes = [], 0
+
+
+def _size_of(changes: list[RawChange]) -> int:
+    return sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in changes)
 
 
 class Translator:

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from nokv.backup.background import Ports
 from nokv.backup.catalog import FOLLOWED, PRUNED, Catalog
-from nokv.backup.chain import END, HEARTBEAT_S, Ending, Entry, Link, delete_chain, encode_changes
+from nokv.backup.chain import END, HEARTBEAT_S, Ending, Entry, Link, delete_chain, encode_changes, why_blurred
 from nokv.backup.create import open_repository
 from nokv.backup.listing import BACKUP_FILE, Backup
 from nokv.backup.prune import discard
@@ -50,8 +50,8 @@ class ChainWriter:
 
     `add` collects entries, and `cut` turns them into the next object. An object holds the changes between two positions
     of the source, and restores a span of time. Normally both begin where those of the previous object have ended. A
-    reading is *blurred* if its writes may be much older than their timestamps say. The next span then begins only at
-    the next time that is known exactly, which leaves a gap.
+    reading is *blurred* if the times of its writes are unknown. The next span then begins only at the next time that is
+    known exactly, which leaves a gap.
     """
 
     def __init__(self, base_id: str, start: Start) -> None:
@@ -96,7 +96,8 @@ class ChainWriter:
             self._since = None
         if reading.until is not None:
             self._until = reading.until
-            self._since = self._since or reading.until
+            if not reading.ends_blurred:
+                self._since = self._since or reading.until
 
     def cut(self, ending: Ending | None = None, until: int | None = None) -> tuple[str, bytes]:
         """Return the path and the bytes of the next object. The last one has an `ending`, and may lower `until`."""
@@ -373,9 +374,7 @@ class Recording:
         self._poll_s = began_s if has_more else began_s + self._tail.poll_s
         if reading is not None:
             if chain.must_cut_before(reading):
-                self._session.say(
-                    "a gap begins, because the follower is too far behind to tell the times of the writes"
-                )
+                self._session.say(f"a gap begins, because {why_blurred(is_cluster=self._tail.knows_times)}")
                 self._enqueue(*chain.cut())
             chain.add(reading)
             self._session.read_position = max(self._session.read_position, reading.position)

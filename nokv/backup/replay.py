@@ -271,9 +271,10 @@ def _at(storage: Storage, chosen: Backup, summaries: list[Summary], backups: lis
             hint = f"add --backup {other.base.id} for the earlier state, or --backup {last.base.id} for the later one"
             raise PreconditionFailed(f"the clock has shown {format_time(physical_ms(at))} twice", hint=hint)
     chain = read_chain(storage, covering[-1].base)
-    if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
+    span = next((span for span in chain.spans() if span.covers(at)), None)
+    if span is None:  # it has just been pruned, or has taken this time back
         raise _gap(at, summarise(storage, bases), backups)
-    at = min(at, chain.until)
+    at = min(at, span.until)  # A span within one millisecond covers the rest of it, but not the writes there.
     # The objects are needed up to the first one that reaches `at`.
     reaching = (number for number, link in enumerate(chain.links, 1) if link.until >= at)
     count = 0 if at <= chain.since else next(reaching)

@@ -76,7 +76,9 @@ class Reading(NamedTuple):
     is_current: bool
     """True if it has everything that was written before the read began."""
     is_blurred: bool = False
-    """True if its writes may be much older than their timestamps say."""
+    """True if its writes may have been made at quite other times than their timestamps say."""
+    ends_blurred: bool = False
+    """True if even the state at `until` is unknown. All writes up to it then only belong to the newest state."""
 
 
 class Tail(Protocol):

@@ -144,7 +144,7 @@ def parse_command(data: memoryview) -> dict[str, Any]:
             pass
     with suppress(Corruption):
         page = decode_page(whole)
-        assert decode_page(encode_page(page))[:3] == page[:3]
+        assert decode_page(encode_page(page))._replace(lock=None) == page._replace(lock=None)
     if (part := command.unpack_part(whole)) is not None:
         found["part"] = part
         assert command.is_part(whole) and command.batch_proposal_id(whole) == part[0]

@@ -14,7 +14,7 @@ from nokv._ext.cluster.command import pack_reads, pack_scan
 from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.cluster.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
+from nokv.cluster.mvcc.changes import SCAN_CHANGES, ChangePage, decode_page
 from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable
 from nokv.pb import admin_pb2
 
@@ -97,11 +97,14 @@ class _SharedRequest:
 
 
 class ChangeLister:
-    """Sends the requests of a client's watchers to the stores. Equal ones share a request."""
+    """Sends the requests of a client's watchers to the stores. Equal ones share a request.
 
-    def __init__(self, sender: Sender, *, with_expiries: bool = False) -> None:
+    `flags` ask for more than the changes themselves (nokv/cluster/mvcc/changes.py).
+    """
+
+    def __init__(self, sender: Sender, *, flags: int = 0) -> None:
         self._sender = sender
-        self._flags = SCAN_CHANGES | (WITH_EXPIRIES if with_expiries else 0)
+        self._flags = SCAN_CHANGES | flags
         self._requests: dict[_Arguments, _SharedRequest] = {}
 
     async def page(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:

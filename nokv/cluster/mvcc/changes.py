@@ -13,6 +13,7 @@ __all__ = [
     "INDEXING",
     "SCAN_CHANGES",
     "WITH_EXPIRIES",
+    "WITH_UNDATED",
     "ChangePage",
     "RawChange",
     "decode_page",
@@ -27,10 +28,14 @@ WITH_EXPIRIES = 4
 EXPIRY = struct.Struct(">Q")
 """The Unix time in milliseconds at which a value expires, or 0 if it never does."""
 
+WITH_UNDATED = 8
+"""Beside SCAN_CHANGES, this flag asks for the spans of undated writes. A store of release 0.9.0 ignores it."""
+
 INDEXING = 0
 """The `resolved_ts` of an empty page that says that the store is still indexing the changes of the range."""
 
 _HEAD = struct.Struct(">BQ")  # kind, commit_ts
+_SPAN = struct.Struct(">QQ")  # low, high
 _PUT, _DELETE, _DELETE_RANGE, _PUT_WITH_EXPIRY = 1, 2, 3, 4  # the kinds of change
 
 
@@ -57,10 +62,15 @@ class ChangePage(NamedTuple):
     """A lock whose transaction keeps `resolved_ts` below the timestamp that the watcher asked for."""
     has_expiries: bool = False
     """True if the value of each put begins with its EXPIRY. A page without puts arrives with False."""
+    undated: tuple[tuple[int, int], ...] = ()
+    """The spans (low, high] within the page's timestamps in which the region was written without a coordinator.
+
+    A write with such a timestamp was made at some unknown time in its span.
+    """
 
 
 def encode_page(page: ChangePage) -> bytes:
-    """Pack a page as four results of reads: its changes as the pairs of a scan, `end`, `resolved_ts` and `lock`."""
+    """Pack a page as results of reads: the pairs of a scan, `end`, `resolved_ts`, `lock`, and each undated span."""
     put = _PUT_WITH_EXPIRY if page.has_expiries else _PUT
     # After its head, a range delete has the end of its range, a put has its value, and a delete has nothing.
     pairs = [
@@ -70,7 +80,8 @@ def encode_page(page: ChangePage) -> bytes:
         for commit_ts, key, value, end in page.changes
     ]
     has_more = False  # a part of every scan's result, which a page does not use
-    return pack_results([(PackedPairs(pairs), has_more), page.end, page.resolved_ts, page.lock])
+    spans = [_SPAN.pack(low, high) for low, high in page.undated]
+    return pack_results([(PackedPairs(pairs), has_more), page.end, page.resolved_ts, page.lock, *spans])
 
 
 def decode_page(packed: bytes) -> ChangePage:
@@ -80,12 +91,20 @@ def decode_page(packed: bytes) -> ChangePage:
     except UsageError as error:
         raise Corruption(f"a store's answer is malformed: {error}") from error
     match results:
-        case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock]:
+        case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock, *spans]:
             changes = [_decode_change(key, data) for key, data in pairs]
             kinds = {data[0] for _, data in pairs}  # A head begins with the kind.
             if not (_PUT in kinds and _PUT_WITH_EXPIRY in kinds):  # Either all puts of a page have an expiry, or none.
-                return ChangePage(changes, end, resolved_ts, lock, has_expiries=_PUT_WITH_EXPIRY in kinds)
+                undated = tuple(map(_decode_span, spans))
+                return ChangePage(changes, end, resolved_ts, lock, _PUT_WITH_EXPIRY in kinds, undated)
     raise Corruption("a request for changes was answered with something else")
+
+
+def _decode_span(result: object) -> tuple[int, int]:
+    """Decode one span of undated writes. Raises Corruption."""
+    if not isinstance(result, bytes) or len(result) != _SPAN.size:
+        raise Corruption("a store has sent a malformed span of timestamps")
+    return _SPAN.unpack(result)
 
 
 def _decode_change(key: bytes, data: bytes) -> RawChange:

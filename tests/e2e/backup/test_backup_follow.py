@@ -202,15 +202,18 @@ def test_random_times_restore_to_a_model(s3, tmp_path, kind, seconds, count):  #
     late_ms, early_ms = (100, 100) if kind == "cluster" else (1000, 0)
     for place in (open_storage(folder), open_storage(bucket, key_file=key)):
         found = spans(place)
-        # Only a starved follower of a directory may leave gaps.
-        assert all(re.search("too far behind|discarded", span.why) and kind != "cluster" for span in found[:-1]), found
+        # Only writes without a coordinator, or a starved follower of a directory, may leave gaps.
+        reason = "no coordinator answered" if kind == "cluster" else "too far behind|discarded"
+        assert all(re.search(reason, span.why) for span in found[:-1]), found
         times = [ms for ms in range(first_ms, history[-1][1]) if any(span.covers(end_of_ms(ms)) for span in found)]
         whole_seconds = [ms for ms in times if ms % 1000 == 0]
         for ms in rng.sample(whole_seconds if len(whole_seconds) >= count else times, count):
             oldest = max(at for at, (_, ended_ms, _) in enumerate(history) if ended_ms <= ms - late_ms)
             allowed = [model.comparable(state) for began_ms, _, state in history[oldest:] if began_ms <= ms + early_ms]
             with restored_directory(place, end_of_ms(ms)) as again:
-                assert model.comparable(model.read(again)) in allowed, f"at {ms}"
+                state = model.comparable(model.read(again))
+            steps = [(began_ms, ended_ms) for began_ms, ended_ms, one in history if model.comparable(one) == state]
+            assert state in allowed, f"the state at {ms} is that after the steps at {steps}, with the spans {found}"
         with restored_directory(place) as again:
             assert model.read(again) == model.state and not verify(place).damaged
             if kind == "redis":
@@ -347,6 +350,30 @@ def test_a_transaction_that_spans_objects_is_whole_or_absent(local, tmp_path, mo
         file.unlink()
         counts.append(len(restored(place)["plain"]))
     assert len(counts) > 8 and set(counts) == {0, 600}
+
+
+def test_writes_without_a_coordinator_leave_a_gap(tmp_path, monkeypatch):
+    hurry(monkeypatch)
+    place = tmp_path / "place"
+    with cluster(tmp_path / "c", "--stores", 1) as local, nokv.connect(local.coordinator_addresses, timeout_s=60) as db:
+        with following(local.coordinator_addresses, place, start=follow_cluster) as running:
+            db.put(b"key", b"before")
+            before = db.timestamp()
+            local.kill("coordinator-1")
+            db.put(b"key", b"during")
+            during = end_of_ms(now_ms())  # The next write comes after this time, and is dated before it.
+            until(lambda: end_of_ms(now_ms()) > during)
+            db.delete(b"key")
+            local.start("coordinator-1")
+            db.put(b"other", b"after")
+            db.run(lambda txn: list(txn.scan()))  # This waits until the region can be read at a timestamp again.
+            after = db.timestamp()
+            running.catch_up()
+    assert restored(place, before)["plain"] == [(b"key", b"before", None)]
+    with pytest.raises(nokv.NotFound, match=r"gap of the backups, because .* no coordinator answered"):
+        restored(place, during)
+    assert running.follower.bases == 1 and running.said("a gap begins, because the cluster took writes")
+    assert restored(place, after)["plain"] == restored(place)["plain"] == [(b"other", b"after", None)]
 
 
 @pytest.mark.long(ci=False)

@@ -382,7 +382,7 @@ def test_writes_whose_time_is_unknown_leave_a_gap_without_a_new_base(data, place
         with gate.lock:
             db.put(b"some time", b"1")
             unknown, clock.paused_ms = now(), 3600_000
-        running.said("a gap begins, because the follower is too far behind")
+        running.said("a gap begins, because the follower was too far behind")
         running.catch_up()
         assert assert_gap(place, unknown, "the follower was too far behind") == [before, content(db)]
     assert running.follower.bases == 1

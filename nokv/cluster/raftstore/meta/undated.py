@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from nokv.cluster.mvcc import TS_MAX
 
-__all__ = ["CLOSE_ID", "OPEN_ID", "SPANS_MAX", "Spans", "after_marker", "covers", "is_open", "joined"]
+__all__ = ["CLOSE_ID", "OPEN_ID", "SPANS_MAX", "Spans", "after_marker", "covers", "is_open", "joined", "within"]
 
 Spans = tuple[tuple[int, int], ...]
 """Disjoint ranges (low, high] in rising order. The last one is open if its `high` is TS_MAX."""
@@ -33,6 +33,12 @@ def is_open(spans: Spans | None) -> bool:
 def covers(spans: Spans | None, timestamp: int) -> bool:
     """Return True if `timestamp` is in one of the spans, so that a read at it must be refused."""
     return any(low < timestamp <= high for low, high in spans) if spans else False
+
+
+def within(spans: Spans | None, after_ts: int, until_ts: int) -> Spans:
+    """Return the parts of the spans that lie in (after_ts, until_ts]."""
+    parts = ((max(low, after_ts), min(high, until_ts)) for low, high in spans or ())
+    return tuple((low, high) for low, high in parts if low < high)
 
 
 def after_marker(spans: Spans | None, proposal_id: int, timestamp: int) -> Spans:

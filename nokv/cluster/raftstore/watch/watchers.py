@@ -27,13 +27,14 @@ from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key, write_
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.cluster.keyspace import intersection
 from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE
-from nokv.cluster.mvcc.changes import EXPIRY, INDEXING, WITH_EXPIRIES, ChangePage, RawChange, encode_page
+from nokv.cluster.mvcc.changes import EXPIRY, INDEXING, WITH_EXPIRIES, WITH_UNDATED, ChangePage, RawChange, encode_page
 from nokv.cluster.mvcc.locks import decode_lock, is_lock
 from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.raftstore.activity.clients import WatchClients
 from nokv.cluster.raftstore.data.changes import range_deletes, value_of
 from nokv.cluster.raftstore.data.commit_index import CommitIndex, IndexedRange
 from nokv.cluster.raftstore.locks.cleanup import CommitCleanup
+from nokv.cluster.raftstore.meta import undated
 from nokv.cluster.raftstore.meta.range_safe_points import highest_in
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.request import Scan, WatchRequest
@@ -79,6 +80,7 @@ class _Waiter:
     after_ts: int
     since_ns: int
     with_expiries: bool
+    with_undated: bool
     needs: IndexedRange | None = None
     """The range of the index that must first be filled with older commits, or None if it reaches back far enough."""
     has_nothing_in: CommitIndex | None = None
@@ -121,7 +123,8 @@ class Watchers:
         if request.stream is not None:
             request.stream.watching += 1
             self.clients.note(request.stream.client, low, high, now_ns)
-        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns, bool(flags & WITH_EXPIRIES)))
+        waiter = _Waiter(request, low, high, after_ts, now_ns, bool(flags & WITH_EXPIRIES), bool(flags & WITH_UNDATED))
+        self._serve_or_keep(peer, waiter)
 
     def applied(self, peer: StorePeer) -> None:
         """Serve the waiters whose range the last entries have touched."""
@@ -260,7 +263,8 @@ class Watchers:
                 found = _find(view, index, waiter, AT_ONCE_ROWS_MAX)
             if found.next_row is not None and _size_of(found.changes) < _page_bytes(waiter):
                 return None  # The limit of rows was reached before the page was full.
-            return _page(view, waiter, found, locks, peer.applied.max_ts), found.next_row is not None
+            page = _page(view, waiter, found, locks, peer.applied.max_ts, peer.applied.undated)
+            return page, found.next_row is not None
 
         try:
             return without_waiting(read)
@@ -273,7 +277,7 @@ class Watchers:
             self._want_reader[peer] = None
             return False
         low, high = waiter.low, waiter.high
-        max_ts = peer.applied.max_ts
+        max_ts, spans = peer.applied.max_ts, peer.applied.undated
         snapshot = peer.applier.db.snapshot()
         view = peer.applier.view.at(snapshot)
         outcome: bytes | NoKVError = Busy("the changes could not be read")
@@ -284,7 +288,7 @@ class Watchers:
                 with snapshot:
                     found = _find(view, index, waiter, PAGE_ROWS_MAX)
                     locks = view.family(FAMILY_LOCK).scan(encode_key(low), encode_key(high) if high else None)
-                    outcome = encode_page(_page(view, waiter, found, locks, max_ts))
+                    outcome = encode_page(_page(view, waiter, found, locks, max_ts, spans))
             except NoKVError as error:
                 outcome = error
 
@@ -365,8 +369,10 @@ def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) ->
     return resolved_ts, blocking
 
 
-def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_ts: int) -> ChangePage:
-    """Return the page of these changes.
+def _page(
+    view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_ts: int, spans: undated.Spans | None
+) -> ChangePage:
+    """Return the page of these changes. `max_ts` and the `spans` of undated writes are of the same state as `view`.
 
     If more follow, it ends after its last whole commit. A commit that is larger than a page is divided by key, once the
     watcher's position is just before it. The rest of the range is then resolved up to that position.
@@ -395,7 +401,8 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
             lock = None  # it does not affect this page
         resolved_ts = min(resolved_ts, until_ts)
     deletes = range_deletes(view.ranges, waiter.low, end, waiter.after_ts, until_ts)
-    return ChangePage(changes + deletes, end, resolved_ts, lock, waiter.with_expiries)
+    own_spans = undated.within(spans, waiter.after_ts, resolved_ts) if waiter.with_undated else ()
+    return ChangePage(changes + deletes, end, resolved_ts, lock, waiter.with_expiries, own_spans)
 
 
 def _any_in(keys: list[bytes], low: bytes, high: bytes) -> bool:

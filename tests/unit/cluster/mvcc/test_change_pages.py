@@ -37,6 +37,16 @@ def test_puts_with_expiry_times_have_a_kind_of_their_own(value):
         decode_page(page_of((b"key", b"\4" + TS + value), (b"other", b"\1" + TS)))
 
 
+def test_each_span_of_undated_writes_is_a_further_result():
+    results = [(PackedPairs([]), False), b"z", 9, None]
+    page = ChangePage([], b"z", 9, undated=((0, 7), (7, 7)))
+    packed = pack_results([*results, bytes(8) + TS, TS + TS])
+    assert (encode_page(page), decode_page(packed)) == (packed, page)
+    for malformed in (TS, 7, None):
+        with pytest.raises(Corruption, match="malformed span"):
+            decode_page(pack_results([*results, malformed]))
+
+
 @pytest.mark.parametrize("data", [b"", b"\1" + TS[1:], b"\0" + TS, b"\4" + TS])
 def test_a_change_that_is_short_or_of_an_unknown_kind_is_corruption(data):
     with pytest.raises(Corruption, match="malformed change"):

@@ -134,6 +134,8 @@ def test_spans_open_close_join_and_are_stored():
     spans = undated.after_marker(spans, undated.CLOSE_ID, 20)
     assert [undated.covers(spans, ts) for ts in (10, 11, 20, 21)] == [False, True, True, False]
     assert undated.joined(spans, ((15, TS_MAX),)) == ((10, TS_MAX),)
+    assert undated.within(((10, 20), (30, TS_MAX)), 15, 40) == ((15, 20), (30, 40))
+    assert undated.within(spans, 20, 40) == undated.within(spans, 0, 10) == undated.within(None, 0, 40) == ()
     assert undated.joined(None, None) is None and undated.joined(None, ()) == ()
     many = undated.joined(spans, tuple((100 * n, 100 * n + 1) for n in range(1, 50)))
     assert len(many) == undated.SPANS_MAX and all(undated.covers(many, 100 * n + 1) for n in range(1, 50))
