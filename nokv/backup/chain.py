@@ -179,20 +179,25 @@ class Chain:
     def spans(self) -> list[Span]:
         """Return the times that the chain was written to cover, even if an object is missing now."""
         spans = [Span(self.since, self.since, "")]
-        previous_number = 0
+        blurred = why_blurred(is_cluster=self.base.source == "cluster")
+        previous = Link(0, self.since, self.since)
         for link in self.links:
             last = spans[-1]
+            # A missing object is no gap in time, so the next one counts from where the previous one has ended.
+            since = link.since if link.number == previous.number + 1 else max(previous.since, previous.until)
             # An object extends the last span, or begins a new one after a gap. One with an empty range may do neither.
-            if link.since <= last.until or link.number != previous_number + 1:  # A missing object is no gap in time.
+            if since <= last.until:
                 spans[-1] = Span(last.since, max(link.until, last.until), "")
-            elif link.since <= link.until:
-                spans[-1] = last._replace(why=why_blurred(is_cluster=self.base.source == "cluster"))
-                spans.append(Span(link.since, link.until, ""))
-            previous_number = link.number
+            elif since <= link.until:
+                spans[-1] = last._replace(why=blurred)
+                spans.append(Span(since, link.until, ""))
+            previous = link
 
         # The last object may have taken times back, so the spans are cut off at its end.
         *earlier, last = (span for span in spans if span.since <= max(self.until, self.since))
         why = "the follower has stored nothing later" if self.ending is None else self.ending.value
+        if last.until < self.until:  # The chain ends within a gap.
+            why = blurred
         return [*earlier, Span(last.since, max(min(last.until, self.until), last.since), why)]
 
 

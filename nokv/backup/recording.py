@@ -67,13 +67,16 @@ class ChainWriter:
         self._until = start.timestamp
         self._newest = start.timestamp  # the time of the last entry
         self._covered = start.timestamp  # the end of the last object's span
+        self._ends_in_gap = False  # the last object restores no time
 
     @property
     def has_news(self) -> bool:
         """True if another object is needed to restore the newest entry.
 
-        That is also the case if the entry has been stored, but in an object whose span ends before its time."""
-        return self.pending_bytes > 0 or self._covered < self._newest
+        That is also the case if the entry has been stored, but in an object whose span ends before its time, or within
+        a gap that has ended since."""
+        has_gap_ended = self._ends_in_gap and self._since is not None
+        return self.pending_bytes > 0 or self._covered < self._newest or has_gap_ended
 
     @property
     def until(self) -> int:
@@ -113,6 +116,7 @@ class ChainWriter:
         # The next object begins where this one ends.
         self._before = self._position
         self._covered = self._until
+        self._ends_in_gap = self._since is None
         if self._since:
             self._since = self._until
         self._first_families = self._families

@@ -295,7 +295,7 @@ def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
     after_ms = [span.since_ms for span in spans if span.since > at] + [ms for ms in unfollowed_ms if ms > at_ms]
     nearest = sorted(before_ms)[-1:] + sorted(after_ms)[:1]  # one on each side, if there is one
     hint = "the nearest times that work: " + " and ".join(f"--at {format_time(ms)}" for ms in nearest)
-    if earlier and not after_ms and summaries[-1].chain.ending is None:
+    if earlier and not after_ms and summaries[-1].chain.ending is None and at > summaries[-1].chain.until:
         # An idle follower and a dead one look the same until the next heartbeat.
         return NotFound(
             f"{format_time(at_ms)} is later than the last stored change: "

@@ -5,17 +5,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv.backup.chain import Chain, Link, decode_changes
+from nokv.backup import replay
+from nokv.backup.chain import Chain, Entry, Link, decode_changes, end_of_ms
 from nokv.backup.cluster_tail import Backlog, Translator
 from nokv.backup.recording import ChainWriter
-from nokv.backup.tail import Start
+from nokv.backup.tail import Reading, Start
 from nokv.cluster.keyspace import Catalog
 from nokv.cluster.mvcc import TS_MAX
 from nokv.cluster.mvcc.changes import EXPIRY, RawChange
 from nokv.cluster.raftstore.meta import undated
+from nokv.errors import NotFound
 
 FIRST_TS, LAST_TS = 1, 200
 FAMILIES = {"plain": 0}
+BASE = SimpleNamespace(id="base", timestamp=FIRST_TS, source="cluster", data_ms=0)
 
 
 def random_spans(rng):
@@ -51,7 +54,7 @@ def test_exactly_the_undated_spans_are_gaps_and_no_write_is_lost(seed):
     rng = random.Random(seed)
     regions = [random_spans(rng) for _ in range(rng.randrange(1, 4))]
     commits = sorted(rng.sample(range(FIRST_TS + 1, LAST_TS + 1), 50))
-    chain, stored = Chain(SimpleNamespace(timestamp=FIRST_TS, source="cluster"), []), []
+    chain, stored = Chain(BASE, []), []
     for path, data in follow(rng, regions, commits):
         chain.links.append(Link(*map(int, path.rpartition("/")[2].split("-"))))
         stored += [entry.timestamp for entry in decode_changes(data, path, path).entries[1:]]
@@ -61,3 +64,35 @@ def test_exactly_the_undated_spans_are_gaps_and_no_write_is_lost(seed):
     dated = [ts for ts in range(FIRST_TS, LAST_TS + 1) if not any(undated.covers(spans, ts) for spans in regions)]
     assert covered == dated
     assert all("no coordinator answered" in span.why for span in chain.spans()[:-1])
+    assert ("no coordinator answered" in chain.spans()[-1].why) == (dated[-1] < LAST_TS)
+
+    # Whichever object is missing, the times that remain are outside the spans.
+    for number in range(1, len(chain.links)):
+        rest = Chain(BASE, chain.links[: number - 1] + chain.links[number:])
+        summary = replay.Summary(rest, rest.spans(), Chain(BASE, chain.links[: number - 1]).until)
+        assert {ts for span in replay.joined_spans([summary]) for ts in range(span.since, span.until + 1)} <= set(dated)
+
+
+def test_the_end_of_a_gap_is_stored_although_the_cluster_is_idle():
+    writer = ChainWriter("base", Start(FIRST_TS, FIRST_TS, FAMILIES))
+    writer.add(Reading([Entry(2, b"batch")], 5, 5, is_current=True, is_blurred=True, ends_blurred=True))
+    writer.cut()
+    writer.add(Reading([], 7, 7, is_current=True, is_blurred=True, ends_blurred=True))
+    assert not writer.has_news
+    writer.add(Reading([], 9, 9, is_current=True, is_blurred=True))
+    assert writer.has_news
+    writer.cut()
+    assert not writer.has_news
+
+
+def test_a_time_beside_or_within_an_open_gap(monkeypatch):
+    """The second span is shorter than a millisecond, and the chain ends within the gap after it."""
+    short_ts, last_ts = end_of_ms(10) - 100, end_of_ms(20)
+    links = [Link(1, FIRST_TS, end_of_ms(5)), Link(2, short_ts, short_ts + 1), Link(3, last_ts + 1, last_ts)]
+    chain = Chain(BASE, links)
+    monkeypatch.setattr(replay, "read_chain", lambda storage, base: chain)
+    summaries = replay.summarise(None, [BASE])
+    point = replay._at(None, BASE, summaries, [BASE], end_of_ms(10))
+    assert (point.links, point.timestamp) == (links[:2], short_ts + 1)
+    with pytest.raises(NotFound, match=r"in a gap of the backups, because .* no coordinator answered"):
+        replay._at(None, BASE, summaries, [BASE], end_of_ms(15))
