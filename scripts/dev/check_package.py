@@ -115,6 +115,9 @@ def main() -> int:
             for flag in ("--version", "--help"):
                 run(installed.with_name(command), flag, cwd=elsewhere)
         print("git address: the embedded example runs, and the commands answer without their extras")
+        run(installed, "-m", "pip", "install", "--disable-pip-version-check", "nokv[server,shell]", cwd=elsewhere)
+        run(installed, "-m", "nokv.cli.demo", cwd=elsewhere, **job | {"DEMO_DIR": str(elsewhere / "again" / "demo")})
+        print("git address: with its extras, the main job runs")
     return 0
 
 
