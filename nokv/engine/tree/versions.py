@@ -26,6 +26,7 @@ compaction/picker.py chooses compactions, compaction/run.py writes their tables,
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import weakref
 from collections import Counter
@@ -49,7 +50,7 @@ from nokv.engine.compaction.picker import (
     pick_range,
     pick_sinking,
 )
-from nokv.engine.compaction.values import ValueFiles, rewrite_of
+from nokv.engine.compaction.values import ValueFiles, rewrite_of, value_name
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.events import ERROR, report
@@ -393,10 +394,7 @@ class VersionSet:
         with self.lock:
             if self.read_only:
                 raise ReadOnly(f"{self.path}: opened read-only", hint="open it without read_only")
-            if self.failure:
-                raise ReadOnly(
-                    f"{self.path}: a write of the manifest failed", cause=self.failure, hint="close and reopen"
-                )
+            self._check_manifest()
 
             # 1. Build the new version. This opens the new tables, and so finds damage before the edit is written.
             opened = {t.meta.number: t for tables in self.current.levels for t in tables}
@@ -417,7 +415,7 @@ class VersionSet:
             try:
                 if edit.added or edit.values_added:
                     self.files.sync_dir(self.path)
-                self.with_room(partial(self._write_edit, edit))
+                self._write_or_discard(edit)
                 assert self._manifest is not None
                 self._manifest.sync()
                 self._note_durable()
@@ -434,6 +432,32 @@ class VersionSet:
             del opened, tables  # otherwise this frame would count as a reader of the dropped tables
         if removes_files:
             self.remove_obsolete()
+
+    def _check_manifest(self) -> None:
+        """Raise ReadOnly if no edit can be applied any more. A step that went on would only leave useless files."""
+        if self.failure:
+            raise ReadOnly(f"{self.path}: a write of the manifest failed", cause=self.failure, hint="close and reopen")
+
+    def _write_or_discard(self, edit: VersionEdit) -> None:
+        """Write an edit without syncing it. If even the reserve leaves no room for that, remove its new files.
+
+        They may hold the space of the reserve, without which the next open might not get far enough to remove them."""
+        try:
+            self.with_room(partial(self._write_edit, edit))
+        except OSError as error:
+            if error.errno in NO_SPACE:
+                with contextlib.suppress(OSError, Corruption):  # The files stay if the manifest cannot be read.
+                    self._remove({join(self.path, name): None for name in self._unrecorded_files(edit)})
+            raise
+
+    def _unrecorded_files(self, edit: VersionEdit) -> set[str]:
+        """Return the files of an edit that the stored manifest has never added.
+
+        It is read again, because a network file system may report an error for a write that has taken place."""
+        name = read_current(self.files, join(self.path, CURRENT))
+        path = join(self.path, name)
+        edits, _ = read_manifest(self.files.read_file(path), path, manifest_number(name) or 0)
+        return _added_files(edit).difference(*map(_added_files, edits))
 
     def _write_edit(self, edit: VersionEdit) -> None:
         """Write an edit without syncing it. After an error this may be repeated, and then starts a new manifest."""
@@ -574,6 +598,7 @@ class VersionSet:
 
         The caller applies an edit that adds the table. If it passes that `edit` here, large values go to value files,
         which are added to it. `encoding` defaults to that of `flush_encoding`."""
+        self._check_manifest()
         encoding = encoding or self.flush_encoding(source)
         sink = None if edit is None else self.values.sink(self._new_number, self.table_format)
         written, version_filter = self.runner.flush(
@@ -739,6 +764,7 @@ class VersionSet:
 
         `hidden` has range deletes from outside the inputs, whose entries are dropped too. See `maybe_compact` for
         `snapshots` and `expired_ms`."""
+        self._check_manifest()
         rewrite = list(compaction.rewrite)
         if not frugal:
             rewrite += self.values.garbage()
@@ -851,6 +877,10 @@ class VersionSet:
             self._obsolete = {}
             self._mappings = {}
             self._unwanted = dict.fromkeys(self._unwanted)  # without their mappings
+
+
+def _added_files(edit: VersionEdit) -> set[str]:
+    return {table_name(meta.number) for meta in edit.added} | {value_name(meta.number) for meta in edit.values_added}
 
 
 def _referenced_bytes(tables: Iterable[Table]) -> Counter[int]:

@@ -84,3 +84,38 @@ def test_a_torn_write_of_the_manifest_is_repeated_with_a_piece_of_the_reserve(tm
         db.flush()
         assert not (tmp_path / "MANIFEST-000001").exists()
     assert nokv.check(tmp_path).healthy and nokv.check(tmp_path).entries == 1
+
+
+@pytest.mark.parametrize("is_torn", [True, False])
+@pytest.mark.parametrize("value_bytes", [10, 100_000])
+@pytest.mark.parametrize("step", ["flush", "merge", "rewrite"])
+def test_the_files_of_an_edit_without_room_are_removed_at_once(tmp_path, monkeypatch, step, value_bytes, is_torn):
+    """They must stay if the refused write has taken place after all."""
+    write = OsWritableFile.write
+
+    def refuse_manifests(file, data):
+        if "MANIFEST" in file.path:
+            write(file, data[:-1] if is_torn else data)
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+        return write(file, data)
+
+    def data_files():
+        return sorted(path.name for path in tmp_path.iterdir() if path.suffix in (".sst", ".val"))
+
+    rows = {b"%d" % number: os.urandom(value_bytes) for number in range(20)}
+    with nokv.open(tmp_path) as db, monkeypatch.context() as patch:
+        for _ in range(2 if step == "merge" else 1):
+            db.put_many(rows)
+            db.flush()
+        if step == "flush":
+            rows[b"new"] = os.urandom(value_bytes)
+            db.put(b"new", rows[b"new"])
+        before = data_files()
+        patch.setattr(OsWritableFile, "write", refuse_manifests)
+        with pytest.raises(nokv.ReadOnly):
+            db.flush() if step == "flush" else db.compact()
+        assert (data_files() == before) == is_torn and dict(db.scan()) == rows
+    with nokv.open(tmp_path) as db:
+        db.compact()
+        assert dict(db.scan()) == rows
+    assert nokv.check(tmp_path).healthy
