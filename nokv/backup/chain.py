@@ -197,7 +197,7 @@ class Chain:
         *earlier, last = (span for span in spans if span.since <= max(self.until, self.since))
         why = "the follower has stored nothing later" if self.ending is None else self.ending.value
         if last.until < self.until:  # The chain ends within a gap.
-            why = blurred
+            why = blurred if self.ending is None else f"{blurred}, and then {why}"
         return [*earlier, Span(last.since, max(min(last.until, self.until), last.since), why)]
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from nokv.backup import replay
-from nokv.backup.chain import Chain, Entry, Link, decode_changes, end_of_ms
+from nokv.backup.chain import Chain, Ending, Entry, Link, decode_changes, end_of_ms
 from nokv.backup.cluster_tail import Backlog, Translator
 from nokv.backup.recording import ChainWriter
 from nokv.backup.tail import Reading, Start
@@ -96,3 +96,5 @@ def test_a_time_beside_or_within_an_open_gap(monkeypatch):
     assert (point.links, point.timestamp) == (links[:2], short_ts + 1)
     with pytest.raises(NotFound, match=r"in a gap of the backups, because .* no coordinator answered"):
         replay._at(None, BASE, summaries, [BASE], end_of_ms(15))
+    links[-1] = links[-1]._replace(ending=Ending.STOPPED)
+    assert chain.spans()[-1].why.endswith("their times are unknown, and then the follower was stopped")
