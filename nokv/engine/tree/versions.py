@@ -26,7 +26,6 @@ compaction/picker.py chooses compactions, compaction/run.py writes their tables,
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import weakref
 from collections import Counter
@@ -137,6 +136,7 @@ class VersionSet:
         self.database_id = 0
         self._is_durable = False  # the manifest and the files that it names are known to be on disk
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
+        self._is_out_of_room = False  # that write has found no room, and the directory is still ours
         # Called with a marker of the manifest's state whenever that has become durable. The log stores the marker.
         self.on_durable: Callable[[bytes], None] | None = None
         # Runs a write that is safe to repeat. The open replaces it by `Reserve.spend`, which on a full disk frees
@@ -394,6 +394,8 @@ class VersionSet:
         with self.lock:
             if self.read_only:
                 raise ReadOnly(f"{self.path}: opened read-only", hint="open it without read_only")
+            if self._is_out_of_room:  # This step was under way when another one failed.
+                self._discard(edit)
             self._check_manifest()
 
             # 1. Build the new version. This opens the new tables, and so finds damage before the edit is written.
@@ -413,14 +415,13 @@ class VersionSet:
             # 2. Make the names of the new files durable, and then the edit.
             edit.next_file_number = self._next_file_number
             try:
-                if edit.added or edit.values_added:
-                    self.files.sync_dir(self.path)
                 self._write_or_discard(edit)
                 assert self._manifest is not None
                 self._manifest.sync()
                 self._note_durable()
             except BaseException as error:
                 self.failure = f"{type(error).__name__}: {error}"
+                del opened, tables, values, version  # The traceback must not keep discarded files mapped.
                 raise
 
             # 3. Publish it. A table that the edit both removes and adds has only moved, and keeps its file.
@@ -439,25 +440,31 @@ class VersionSet:
             raise ReadOnly(f"{self.path}: a write of the manifest failed", cause=self.failure, hint="close and reopen")
 
     def _write_or_discard(self, edit: VersionEdit) -> None:
-        """Write an edit without syncing it. If even the reserve leaves no room for that, remove its new files.
-
-        They may hold the space of the reserve, without which the next open might not get far enough to remove them."""
+        """Sync the names of an edit's files, and write it without a sync. If there is no room, discard the files."""
         try:
+            if edit.added or edit.values_added:
+                self.files.sync_dir(self.path)
             self.with_room(partial(self._write_edit, edit))
         except OSError as error:
             if error.errno in NO_SPACE:
-                with contextlib.suppress(OSError, Corruption):  # The files stay if the manifest cannot be read.
-                    self._remove({join(self.path, name): None for name in self._unrecorded_files(edit)})
+                self._is_out_of_room = True
+                self._discard(edit)
             raise
 
-    def _unrecorded_files(self, edit: VersionEdit) -> set[str]:
-        """Return the files of an edit that the stored manifest has never added.
+    def _discard(self, edit: VersionEdit) -> None:
+        """Remove the new files of a failed edit, unless the manifest has it after all.
 
-        It is read again, because a network file system may report an error for a write that has taken place."""
-        name = read_current(self.files, join(self.path, CURRENT))
-        path = join(self.path, name)
-        edits, _ = read_manifest(self.files.read_file(path), path, manifest_number(name) or 0)
-        return _added_files(edit).difference(*map(_added_files, edits))
+        They may hold the space of the reserve, without which the next open might not get far enough to remove them. The
+        manifest is read again, because a network file system may report an error for a write that has taken place."""
+        # CURRENT may name a successor already, but that gets no edit before the name is durable.
+        path = join(self.path, self._manifest_name)
+        try:
+            stored, _ = read_manifest(self.files.read_file(path), path, manifest_number(self._manifest_name) or 0)
+        except OSError, Corruption:
+            return  # The files may be needed.
+        moved = map(table_name, edit.removed)
+        names = _added_files(edit).difference(moved, *map(_added_files, stored))
+        self._remove({join(self.path, name): None for name in names})
 
     def _write_edit(self, edit: VersionEdit) -> None:
         """Write an edit without syncing it. After an error this may be repeated, and then starts a new manifest."""
@@ -872,6 +879,7 @@ class VersionSet:
                 self._manifest.close()
                 self._manifest = None
             self.failure = self.failure or "closed"
+            self._is_out_of_room = False
             self.current = Version([[] for _ in range(self.options.levels_max)])
             self.values.opened = {}
             self._obsolete = {}

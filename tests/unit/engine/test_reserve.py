@@ -3,15 +3,20 @@
 import errno
 import mmap
 import os
+import re
+import sys
+from pathlib import Path
 
 import pytest
 
 import nokv
 from nokv._ext.base import guard
+from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.wal.reserve import RESERVE_NAME, Reserve
 from nokv.env.files import OsFiles, OsWritableFile
 
 MB = 1 << 20
+MAPS = Path("/proc/self/maps")
 
 
 def full_reserve(path):
@@ -112,10 +117,37 @@ def test_the_files_of_an_edit_without_room_are_removed_at_once(tmp_path, monkeyp
             db.put(b"new", rows[b"new"])
         before = data_files()
         patch.setattr(OsWritableFile, "write", refuse_manifests)
-        with pytest.raises(nokv.ReadOnly):
+        with pytest.raises(nokv.ReadOnly) as _kept_error:
             db.flush() if step == "flush" else db.compact()
+        if sys.platform == "linux":  # A removed file keeps its space while it is mapped.
+            assert not re.search(rf"{re.escape(str(tmp_path))}/\d+\.(sst|val) \(deleted\)", MAPS.read_text())
         assert (data_files() == before) == is_torn and dict(db.scan()) == rows
     with nokv.open(tmp_path) as db:
         db.compact()
         assert dict(db.scan()) == rows
     assert nokv.check(tmp_path).healthy
+
+
+def test_a_merge_beside_an_edit_without_room_leaves_no_files(tmp_path, monkeypatch):
+    def refuse(_step):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with nokv.open(tmp_path) as db:
+        for value in (b"old", b"new"):
+            db.put(b"key", value)
+            db.flush()
+        before, versions = sorted(tmp_path.glob("*.sst")), db._versions
+        apply = versions.apply
+
+        def apply_after_a_failure(edit):
+            versions.with_room = refuse
+            with pytest.raises(OSError, match="No space"):
+                apply(VersionEdit())
+            apply(edit)
+
+        monkeypatch.setattr(versions, "apply", apply_after_a_failure)
+        with pytest.raises(nokv.ReadOnly):
+            db.compact()
+        assert sorted(tmp_path.glob("*.sst")) == before
+    with nokv.open(tmp_path) as db:
+        assert dict(db.scan()) == {b"key": b"new"}
