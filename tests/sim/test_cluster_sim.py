@@ -50,6 +50,11 @@ def test_more_seeds(first: int) -> None:
 
 
 @pytest.mark.long(ci=True)
+def test_the_source_of_a_merge_may_still_have_a_leader_when_its_target_has_grown() -> None:
+    play(799432874)
+
+
+@pytest.mark.long(ci=True)
 def test_the_same_seed_gives_the_same_trace() -> None:
     traces = [ClusterSim(seed, seconds=1.0).run().trace for seed in (7, 7, 8)]
     assert traces[0] == traces[1] != traces[2]

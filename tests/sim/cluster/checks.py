@@ -100,7 +100,8 @@ class ClusterChecks:
         self.compared = 0
 
     def look(self, *, replicas: bool) -> None:
-        leaders = confirmed_leaders(self.stores)
+        # The source of a merge keeps its leader until that store applies the merge, but refuses all requests.
+        leaders = [(store, peer) for store, peer in confirmed_leaders(self.stores) if not peer.requests._is_frozen]
         for (one, left), (other, right) in combinations(leaders, 2):
             if left.region.overlaps(right.region):
                 raise Violation(
