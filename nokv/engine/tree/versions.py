@@ -435,9 +435,14 @@ class VersionSet:
             self.remove_obsolete()
 
     def _check_manifest(self) -> None:
-        """Raise ReadOnly if no edit can be applied any more. A step that went on would only leave useless files."""
+        """Raise ReadOnly if no edit can be applied any more."""
         if self.failure:
             raise ReadOnly(f"{self.path}: a write of the manifest failed", cause=self.failure, hint="close and reopen")
+
+    def _check_room(self) -> None:
+        """Refuse a step before it takes the space that the files of a failed edit have just given back."""
+        if self._is_out_of_room:
+            self._check_manifest()
 
     def _write_or_discard(self, edit: VersionEdit) -> None:
         """Sync the names of an edit's files, and write it without a sync. If there is no room, discard the files."""
@@ -605,7 +610,7 @@ class VersionSet:
 
         The caller applies an edit that adds the table. If it passes that `edit` here, large values go to value files,
         which are added to it. `encoding` defaults to that of `flush_encoding`."""
-        self._check_manifest()
+        self._check_room()
         encoding = encoding or self.flush_encoding(source)
         sink = None if edit is None else self.values.sink(self._new_number, self.table_format)
         written, version_filter = self.runner.flush(
@@ -771,7 +776,7 @@ class VersionSet:
 
         `hidden` has range deletes from outside the inputs, whose entries are dropped too. See `maybe_compact` for
         `snapshots` and `expired_ms`."""
-        self._check_manifest()
+        self._check_room()
         rewrite = list(compaction.rewrite)
         if not frugal:
             rewrite += self.values.garbage()
