@@ -177,7 +177,7 @@ class Recovery:
         lacks = []
         for region in regions:
             share = "only a part of the keys" if self.sources(region) else "no replica"
-            lacks.append(f"{share} of {_name_of(region)}")
+            lacks.append(f"{share} of {f'region {region.region_id}' if region.peers else 'a range without a region'}")
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
         if not stores:
@@ -312,7 +312,7 @@ class Recovery:
         for store_id, stored in sorted(evidence.stored.items()):
             if any(held.overlaps(keys) for held in stored for keys in missing):
                 raise PreconditionFailed(
-                    f"store {store_id} has keys of {_name_of(region)} that {self._db.path} lacks",
+                    f"store {store_id} has keys of region {region.region_id} that {self._db.path} lacks",
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
@@ -411,10 +411,6 @@ def _uncovered(regions: Sequence[Region]) -> list[Region]:
     """
     holes = without(key_ranges([Region(0)]), key_ranges(regions)) if regions else []
     return [Region(0, start, end) for start, end in holes]
-
-
-def _name_of(region: Region) -> str:
-    return f"region {region.region_id}" if region.peers else "a range without a region"
 
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:
