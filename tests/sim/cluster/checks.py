@@ -77,6 +77,13 @@ def confirmed_leaders(stores: list[StoreProcess]) -> list[tuple[StoreProcess, St
     return found
 
 
+def is_absorbed(source: StorePeer, other: StorePeer) -> bool:
+    """Return True if `source` refuses all requests for a merge that its own store has not applied yet."""
+    is_frozen = source.applier.frozen is not None and source.requests._is_frozen
+    is_later = other.region_id != source.region_id and other.region.epoch.version > source.region.epoch.version
+    return is_frozen and is_later
+
+
 def newest_commit(view: Any, region: Region) -> int:
     low = encode_key(region.start_key) if region.start_key else None
     high = encode_key(region.end_key) if region.end_key else None
@@ -100,10 +107,9 @@ class ClusterChecks:
         self.compared = 0
 
     def look(self, *, replicas: bool) -> None:
-        # The source of a merge keeps its leader until that store applies the merge, but refuses all requests.
-        leaders = [(store, peer) for store, peer in confirmed_leaders(self.stores) if not peer.requests._is_frozen]
+        leaders = confirmed_leaders(self.stores)
         for (one, left), (other, right) in combinations(leaders, 2):
-            if left.region.overlaps(right.region):
+            if left.region.overlaps(right.region) and not (is_absorbed(left, right) or is_absorbed(right, left)):
                 raise Violation(
                     f"{one.name} serves {left.region} in term {left.term}, {other.name} {right.region} in {right.term}"
                 )
