@@ -218,7 +218,9 @@ class Backlog:
         entries = self._translator.entries(self._changes[:count])
         del self._changes[:count]
         self.size_bytes = _size_of(self._changes)
-        return Reading(entries, until, until, is_current and is_all, is_blurred, ends_blurred)
+        return Reading(
+            entries, until, until, is_current=is_current and is_all, is_blurred=is_blurred, ends_blurred=ends_blurred
+        )
 
     def clear(self) -> None:
         self._changes, self.size_bytes = [], 0

@@ -95,8 +95,9 @@ def decode_page(packed: bytes) -> ChangePage:
             changes = [_decode_change(key, data) for key, data in pairs]
             kinds = {data[0] for _, data in pairs}  # A head begins with the kind.
             if not (_PUT in kinds and _PUT_WITH_EXPIRY in kinds):  # Either all puts of a page have an expiry, or none.
+                has_expiries = _PUT_WITH_EXPIRY in kinds
                 undated = tuple(map(_decode_span, spans))
-                return ChangePage(changes, end, resolved_ts, lock, _PUT_WITH_EXPIRY in kinds, undated)
+                return ChangePage(changes, end, resolved_ts, lock, has_expiries, undated)
     raise Corruption("a request for changes was answered with something else")
 
 

@@ -136,7 +136,8 @@ class VersionSet:
         self.database_id = 0
         self._is_durable = False  # the manifest and the files that it names are known to be on disk
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
-        self._is_out_of_room = False  # that write has found no room, and the directory is still ours
+        # True once a manifest write has found the disk full. A close resets it, because no file may be removed then.
+        self._is_out_of_room = False
         # Called with a marker of the manifest's state whenever that has become durable. The log stores the marker.
         self.on_durable: Callable[[bytes], None] | None = None
         # Runs a write that is safe to repeat. The open replaces it by `Reserve.spend`, which on a full disk frees

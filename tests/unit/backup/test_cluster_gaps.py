@@ -90,6 +90,7 @@ def test_a_time_beside_or_within_an_open_gap(monkeypatch):
     short_ts, last_ts = end_of_ms(10) - 100, end_of_ms(20)
     links = [Link(1, FIRST_TS, end_of_ms(5)), Link(2, short_ts, short_ts + 1), Link(3, last_ts + 1, last_ts)]
     chain = Chain(BASE, links)
+    # A real follower cannot be made to store so short a span, so the listing is given.
     monkeypatch.setattr(replay, "read_chain", lambda storage, base: chain)
     summaries = replay.summarise(None, [BASE])
     point = replay._at(None, BASE, summaries, [BASE], end_of_ms(10))

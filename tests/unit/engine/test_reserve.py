@@ -116,6 +116,7 @@ def test_the_files_of_an_edit_without_room_are_removed_at_once(tmp_path, monkeyp
             rows[b"new"] = os.urandom(value_bytes)
             db.put(b"new", rows[b"new"])
         before = data_files()
+        # A real disk cannot be made to run full exactly between a table and its record.
         patch.setattr(OsWritableFile, "write", refuse_manifests)
         with pytest.raises(nokv.ReadOnly) as _kept_error:
             db.flush() if step == "flush" else db.compact()
@@ -145,6 +146,7 @@ def test_a_merge_beside_an_edit_without_room_leaves_no_files(tmp_path, monkeypat
                 apply(VersionEdit())
             apply(edit)
 
+        # This puts the other edit between the writing of the merge and its record, without a race of threads.
         monkeypatch.setattr(versions, "apply", apply_after_a_failure)
         with pytest.raises(nokv.ReadOnly):
             db.compact()

@@ -6,7 +6,7 @@ import nokv
 from nokv._ext.cluster.command import pack_reads
 from nokv._ext.cluster.mvcc import TS_MAX, encode_write, versioned_key
 from nokv._ext.sst.residency import NotInMemory
-from nokv.cluster.mvcc.changes import SCAN_CHANGES, decode_page
+from nokv.cluster.mvcc.changes import SCAN_CHANGES, WITH_UNDATED, decode_page
 from nokv.cluster.mvcc.locks import KIND_PUT
 from nokv.cluster.mvcc.requests import StepKind
 from nokv.cluster.raftstore.data.commit_index import CommitIndex, stored_indexes
@@ -41,6 +41,17 @@ def page_of(sim, answer):
     ((error, packed, _),) = answer
     assert error is None
     return decode_page(packed)
+
+
+@pytest.mark.parametrize("flag", [0, WITH_UNDATED])
+def test_undated_spans_go_only_to_a_client_that_asks_for_them(sim, flag):
+    """A client of release 0.9.0 would take a page with spans for a malformed one."""
+    before_ts = watched_from(sim)
+    put_ts = sim.put({b"k": b"v"})
+    sim.leader().peer().applied.undated = ((before_ts - 1, put_ts + 1),)
+    commands = pack_reads([(b"k", b"l", before_ts, SCAN_CHANGES | flag)])
+    page = page_of(sim, sim.submit(sim.leader(), write=False, commands=commands, read_ts=put_ts))
+    assert page.undated == (((before_ts, put_ts),) if flag else ())
 
 
 @pytest.mark.parametrize("prefix", [b"k", b"z"])
