@@ -26,6 +26,11 @@ def test_a_seed_in_which_a_clock_jumps_ahead_of_a_slow_watcher():
     play(798840197)
 
 
+@pytest.mark.long(ci=True)
+def test_a_seed_in_which_a_request_outlasts_the_position_that_it_names():
+    assert run_watch(799432866).operations > 1
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", WATCH_MUTANTS)
 def test_planted_bugs_are_found(mutant):

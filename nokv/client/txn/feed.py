@@ -350,7 +350,9 @@ class ChangeFeed:
                 page = await self._backend.changes(low, high, after_ts, until_ts, self._page_bytes)
                 break
             except PreconditionFailed as error:
-                raise FellBehind(f"the changes are gone: {error}", hint=_RESUME_HINT) from None
+                # Other requests may have fetched the changes meanwhile, and the hold has then moved on with them.
+                if self._order.resolved_ts(low, high) == after_ts:
+                    raise FellBehind(f"the changes are gone: {error}", hint=_RESUME_HINT) from None
             except NotTrusted:
                 raise
             except _TRANSIENT as error:

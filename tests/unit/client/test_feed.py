@@ -23,7 +23,17 @@ from nokv.client.txn.feed import (
 from nokv.client.txn.ordering import CHANGE_BYTES
 from nokv.cluster.keyspace import PLAIN, Catalog
 from nokv.cluster.mvcc.changes import INDEXING, ChangePage, RawChange
-from nokv.errors import Closed, Corruption, DeadlineExceeded, FellBehind, Forked, NotFound, NotTrusted, Unavailable
+from nokv.errors import (
+    Closed,
+    Corruption,
+    DeadlineExceeded,
+    FellBehind,
+    Forked,
+    NotFound,
+    NotTrusted,
+    PreconditionFailed,
+    Unavailable,
+)
 from tests.unit.client.test_txn_parts import now, virtual
 
 TIMEOUT_S = 5
@@ -212,6 +222,34 @@ async def test_a_wait_that_times_out_fetches_what_has_committed_until_then():
         began_s = now()
         await feed.wait(1)
         assert now() == began_s
+
+
+@virtual
+async def test_a_refused_request_is_no_failure_if_others_have_fetched_its_changes():
+    """A listener may hang on a lost store for so long that the rounds move the held position beyond its request."""
+    stores = Stores()
+    async with watching(stores) as feed:
+        await feed.wait(1.0)
+        changes, collected_ts = stores.changes, feed.sequence
+
+        async def refusing_old(low, high, after_ts, until_ts, bytes_max):
+            await asyncio.sleep(0 if until_ts else 2.0)
+            if after_ts < collected_ts:
+                raise PreconditionFailed("the timestamp is too old")
+            return await changes(low, high, after_ts, until_ts, bytes_max)
+
+        stores.changes = refusing_old
+        stores.commit((b"k1", b"1"))
+        await take(feed, 1)
+        await feed.wait(0.5)
+        collected_ts = feed.sequence
+        await asyncio.sleep(2.5)
+        stores.commit((b"k2", b"2"))
+        assert [change.key for change in await take(feed, 1)] == [b"k2"]
+
+        collected_ts = stores.commit((b"k3", b"3")) + 1
+        with pytest.raises(FellBehind):
+            await take(feed, 2)
 
 
 @virtual
