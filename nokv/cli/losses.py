@@ -93,8 +93,8 @@ def unfinished(report: RegionsRecovered, tls_dir: str | None, *, dry_run: bool) 
     return {
         "not_recovered": [_not_recovered(loss) for loss in report.gone],
         "left_out": [
-            {"region_id": region_id, "reason": str(reason), "next": reason.hint}
-            for region_id, reason in report.skipped.items()
+            {"region_id": region.region_id, "reason": str(reason), "next": reason.hint}
+            for region, reason in report.skipped.items()
         ],
         "fill": [] if dry_run else fill_steps(report.emptied, Target(report.holder, tls_dir or "")),
     }

@@ -21,6 +21,7 @@ __all__ = [
     "RegionState",
     "Store",
     "StoreState",
+    "region_name",
 ]
 
 PART_BYTES = 512 << 20
@@ -105,6 +106,11 @@ class Region:
             not self.end_key or other.start_key < self.end_key
         )
 
+    def has_taken_over(self, old: Region, store_id: int) -> bool:
+        """Return True if a recovery on other stores has given this region keys of the replica `old` on this store."""
+        is_recovered = self.epoch.version - old.epoch.version >= EPOCH_JUMP // 2  # A merge passes on only the version.
+        return is_recovered and self.overlaps(old) and self.peer_on(store_id) is None
+
     def peer_on(self, store_id: int) -> Peer | None:
         """Return the region's peer on this store, or None. A store has at most one."""
         for peer in self.peers:
@@ -153,3 +159,8 @@ class Store:
     store_id: int
     address: str
     state: StoreState = StoreState.UP
+
+
+def region_name(region_id: int) -> str:
+    """Return the words for a region in a message. The id 0 stands for keys that the rooted log has no region for."""
+    return f"region {region_id}" if region_id else "a range without a region"

@@ -95,6 +95,11 @@ def test_a_coordinator_does_not_continue_the_lost_log_with_the_recovered_one() -
 
 
 @pytest.mark.long(ci=True)
+def test_a_returning_disk_fills_a_range_that_the_rebuilt_meta_root_lacks() -> None:
+    check(799432811)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -143,7 +143,7 @@ _READVERTISE = Hint(
     needs=Needs.NOTHING,
     note="restart it with an address that all can reach",
 )
-_IF_UNCOVERED = (Hint("regions"), Hint("root log"), RECREATE_REGIONS)
+_IF_UNCOVERED = (Hint("regions"), Hint("root log"), RECOVER_REGIONS, RECREATE_REGIONS)
 _SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
 
 

@@ -57,8 +57,8 @@ class RegionsRecovered:
     """Further regions without a majority, which can only be recreated."""
     recreate: str | None = None
     """The command that recreates those."""
-    skipped: dict[int, PreconditionFailed] = field(default_factory=dict)
-    """Further regions without a majority, by id, each with the reason why it is left to other stores."""
+    skipped: dict[Region, PreconditionFailed] = field(default_factory=dict)
+    """Further regions without a majority, each with the reason why it is left to other stores."""
 
     @property
     def emptied(self) -> list[KeyRange]:

@@ -29,12 +29,12 @@ from nokv.admin.maintenance.liveness import (
 from nokv.api.hints import Hint, Needs
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.coordinator.wire import PROBLEMS_MAX
-from nokv.cluster.keyspace import KeyRange
+from nokv.cluster.keyspace import KeyRange, complement
 from nokv.cluster.raftstore.data.outdated import key_ranges, without
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.errors import PreconditionFailed, UsageError, WrongCluster
-from nokv.rpc.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, region_name
 from nokv.rpc.region_wire import region_from_pb
 
 if TYPE_CHECKING:
@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 __all__ = ["NoCopyLeft", "NothingToRecover", "Recovery", "RecoveryPlan"]
 
 REGIONS_PER_BATCH = 100
+UNKNOWN_JUMPS = 16
+"""The epoch of a lost region that the log lacks is taken to be at most this many jumps beyond all that it has."""
 
 
 class NothingToRecover(PreconditionFailed):
@@ -84,8 +86,8 @@ class RecoveryPlan:
     neighbours: list[Region]
     """Working regions whose replicas here are rebuilt, because this store has missed their split from `regions`."""
     lost_stores: list[int]
-    skipped: dict[int, PreconditionFailed]
-    """Further regions without a majority, by id, each with the reason why it is left to other stores."""
+    skipped: dict[Region, PreconditionFailed]
+    """Further regions without a majority, each with the reason why it is left to other stores."""
     gone: list[Region]
     """Further regions without a majority, with keys that neither this directory nor any running store has."""
 
@@ -131,10 +133,10 @@ class Recovery:
         """
         evidence = await self._evidence(admin)
         regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
-        regions += _uncovered(regions)
+        regions += self._uncovered(regions)
         chosen: list[Region] = []
         gone: list[Region] = []
-        skipped: dict[int, PreconditionFailed] = {}
+        skipped: dict[Region, PreconditionFailed] = {}
 
         # A region that the user names is recovered even from an older replica. Any obstacle to it is an error.
         for region_id in region_ids:
@@ -152,7 +154,7 @@ class Recovery:
                 else:
                     await self._check_newest(admin, region, evidence)
             except PreconditionFailed as error:
-                skipped[region.region_id] = error
+                skipped[region] = error
                 continue
             if lacks_keys and not recreate_empty:
                 gone.append(region)
@@ -177,11 +179,11 @@ class Recovery:
         lacks = []
         for region in regions:
             share = "only a part of the keys" if self.sources(region) else "no replica"
-            lacks.append(f"{share} of {f'region {region.region_id}' if region.peers else 'a range without a region'}")
+            lacks.append(f"{share} of {region_name(region.region_id)}")
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
         if not stores:
-            condition = ""
+            condition = "" if all(region.peers for region in regions) else "if no other disk has these keys"
         elif len(stores) == 1:
             condition = f"if the disk of store {others} is lost too; otherwise recover there"
         else:
@@ -235,6 +237,11 @@ class Recovery:
             evidence.stored[answer.store_id] = [*hosted.values(), *map(region_from_pb, answer.unserved)]
             evidence.led += [(answer.store_id, hosted[led]) for led in answer.leader_region_ids if led in hosted]
 
+        if self._store_id not in state.stores:
+            raise PreconditionFailed(
+                f"the rooted log does not know store {self._store_id}",
+                hint="start it, so that it joins with its regions",
+            )
         if self._store_id not in members:
             raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
         if self._store_id in evidence.running:
@@ -243,6 +250,16 @@ class Recovery:
                 hint="stop it, then run this again",
             )
         return evidence
+
+    def _uncovered(self, regions: Sequence[Region]) -> list[Region]:
+        """Return regions without an id or members for the keys that none of `regions` covers.
+
+        A rooted log that was rebuilt from some of the stores has such keys. One without any region is merely new. The
+        directory has either all keys of each result or none, so that those which it has can be recovered alone.
+        """
+        holes = complement(key_ranges(regions)) if regions else []
+        missing = without(holes, key_ranges(local.region for local in self.replicas))
+        return [Region(0, start, end) for start, end in sorted([*without(holes, missing), *missing])]
 
     def _with_newest_members(self, region: Region, evidence: _Evidence) -> Region:
         """Return the region with its newest known members. A leader may have died before it published a change."""
@@ -275,7 +292,7 @@ class Recovery:
             raise UsageError(f"{self._db.path} has no replica of region {region_id}")
         if not lost:
             raise PreconditionFailed(
-                f"region {meant[0].region_id} {self._why_alive(meant[0], evidence)}: nothing to recover",
+                f"{region_name(meant[0].region_id)} {self._why_alive(meant[0], evidence)}: nothing to recover",
                 hint="start this store: it catches up, or is rebuilt, by itself",
             )
 
@@ -312,25 +329,26 @@ class Recovery:
         for store_id, stored in sorted(evidence.stored.items()):
             if any(held.overlaps(keys) for held in stored for keys in missing):
                 raise PreconditionFailed(
-                    f"store {store_id} has keys of region {region.region_id} that {self._db.path} lacks",
+                    f"store {store_id} has keys of {region_name(region.region_id)} that {self._db.path} lacks",
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
     async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
-        hint = f"recover it on a store with newer data, or accept the older data with --region {region_id}"
+        named_id = region_id or self.sources(region)[0].region.region_id
+        hint = f"recover it on a store with newer data, or accept the older data with --region {named_id}"
 
         # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
         if region.peer_on(self._store_id) is None:
-            if self._was_replaced(region, evidence):
+            if region.peers and self._was_replaced(region, evidence):
                 raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
             for peer in region.voters():  # Its store sends heartbeats, but has not said what it holds.
                 if peer.store_id not in evidence.stored and evidence.may_vote(region, peer):
                     raise PreconditionFailed(f"store {peer.store_id} runs with region {region_id}", hint=hint)
             for store_id in sorted(evidence.stored):
                 if self._has_later_copy(store_id, region, evidence):
-                    raise PreconditionFailed(f"store {store_id} has more of region {region_id}", hint=hint)
+                    raise PreconditionFailed(f"store {store_id} has more of {region_name(region_id)}", hint=hint)
 
         last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
@@ -396,21 +414,16 @@ class Recovery:
             own = Peer(await coordinator.alloc_id(), self._store_id)
 
         epochs = [region.epoch, *(local.region.epoch for local in sources)]
-        conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
-        version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
+        jump = EPOCH_JUMP
+        if not region.region_id:
+            epochs += [route.region.epoch for route in plan.state.routes]
+            jump += UNKNOWN_JUMPS * EPOCH_JUMP
+        conf_version = max(epoch.conf_version for epoch in epochs) + jump
+        version = max(epoch.version for epoch in epochs) + jump
         voter = replace(own, role=PeerRole.VOTER)
         epoch = RegionEpoch(conf_version, version)
         region_id = region.region_id or await admin.coordinator(plan.state.holder).alloc_id()
         return Region(region_id, region.start_key, region.end_key, epoch, (voter,), boundary=region.boundary)
-
-
-def _uncovered(regions: Sequence[Region]) -> list[Region]:
-    """Return a region without an id or members for each range that none of `regions` covers.
-
-    A rooted log that was rebuilt from some of the stores has such ranges. One without any region is merely new.
-    """
-    holes = without(key_ranges([Region(0)]), key_ranges(regions)) if regions else []
-    return [Region(0, start, end) for start, end in holes]
 
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:

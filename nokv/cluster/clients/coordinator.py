@@ -93,6 +93,7 @@ class CoordinatorCalls:
         self.timestamp_fence = 0  # the lease holder hands out no timestamp from this one on, until it raises it
         self.addresses: Mapping[int, str] = {}  # of the stores, by id
         self.lost_starts: Mapping[int, int] = {}  # store -> the incarnation with which it was declared lost
+        self.has_holes = False  # the rooted log has no region for some keys
         self.views: dict[str, str] = {}  # coordinator's address -> an id that changes when it has lost its reports
 
         # What the next heartbeat says or compares.
@@ -175,6 +176,7 @@ class CoordinatorCalls:
         # that is furthest.
         self.timestamp_fence = holder.timestamp_fence
         self.lost_starts = holder.lost_starts
+        self.has_holes = holder.has_holes
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
         self.range_safe_points = range_safe_points_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
 

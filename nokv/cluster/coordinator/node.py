@@ -348,9 +348,12 @@ class CoordinatorNode:
         return self.oracle.recent_timestamp(), operations
 
     def region_heartbeat(self, report: LeaderReport) -> None:
+        """Record the report of a region's leader. Raises MemberRefused if the region was recovered without it."""
         now = self._clock.monotonic_ns()
         if self.view.region_heartbeat(report, now):
             self.scheduler.leader_reported(report.region.region_id, report.leader.store_id, now)
+        else:
+            self.stores.check_leader(report)
 
     def request_repair(self, owner: str, request: RepairRequest | None) -> None:
         """Pass the options of a repair command to the planner, or withdraw them. Raises NotLeaseHolder."""

@@ -10,6 +10,7 @@ from nokv.cluster.coordinator.roster import StoreRoster
 from nokv.cluster.coordinator.view import DISCONNECTED_AFTER_NS
 from nokv.cluster.metaroot.events import (
     EventKind,
+    RegionBootstrapped,
     RegionPublished,
     RegionTombstoned,
     RootEvent,
@@ -104,7 +105,10 @@ class EventPublisher:
                 raise PreconditionFailed(f"store {store_id} may still run, so it is not lost", hint="run this again")
             # The next incarnation number fences off the store's process.
             fences.append(StoreLost(store_id, self._follower.view.truth.incarnations[store_id].number + 1))
-        await self.publish([*fences, *map(RegionPublished, regions)])
+        # A range that no region covers gets a new one. A log that was rebuilt from some of the stores has such ranges.
+        known = self._follower.view.truth.regions
+        events = [RegionPublished(one) if one.region_id in known else RegionBootstrapped(one) for one in regions]
+        await self.publish([*fences, *events])
         return {fence.store_id: fence.incarnation for fence in fences}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from nokv.cluster.control import STORE_SILENT_MS, StoreReport, declared_lost
+from nokv.cluster.control import STORE_SILENT_MS, LeaderReport, StoreReport, declared_lost
 from nokv.cluster.coordinator.follower import Freshness, LogFollower
 from nokv.cluster.metaroot.state import Incarnation
 from nokv.env.ports import Clock
@@ -89,6 +89,17 @@ class StoreRoster:
                 f"store {store.store_id} was started again, at {known.address}",
                 hint="one process serves a store: this one, of an earlier start, has to end",
             )
+
+    def check_leader(self, report: LeaderReport) -> None:
+        """Raise MemberRefused if the keys of this leader have been recovered on other stores.
+
+        `check_owner` cannot tell that if the log was rebuilt without the store, because no start of it is recorded.
+        """
+        truth, region, store_id = self._follower.view.truth, report.region, report.leader.store_id
+        same = truth.region(region.region_id)
+        owners = truth.ranges.overlapping(region.start_key, region.end_key) if same is None else [same]
+        if any(owner.has_taken_over(region, store_id) for owner in owners):
+            raise declared_lost(store_id)
 
     async def identity(self, store_id: int) -> StoreIdentity:
         """Return the newest start of a store, and the time since its last heartbeat.

@@ -233,6 +233,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,
             lost_starts=self._node.view.lost_starts(),
+            has_holes=truth.ranges.has_holes,
             format_v3=truth.format_v3,
             format_v4=truth.format_v4,
             format_v5=truth.format_v5,

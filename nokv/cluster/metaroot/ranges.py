@@ -21,7 +21,7 @@ BLOCK_MAX = 1024
 class RangeIndex:
     """An index over `regions`, the owner's mapping from ids to descriptors. It stores only start keys and ids."""
 
-    __slots__ = ("_count", "_firsts", "_ids", "_regions", "_starts")
+    __slots__ = ("_count", "_firsts", "_ids", "_open_ends", "_regions", "_starts")
 
     def __init__(self, regions: Mapping[int, Region]) -> None:
         self._regions = regions
@@ -29,13 +29,24 @@ class RangeIndex:
         self._firsts: list[bytes] = []  # the first start key of each block; no block is empty
         self._starts: list[list[bytes]] = []
         self._ids: list[list[int]] = []
+        self._open_ends: set[bytes] = set()  # the keys at which a region starts and none ends, or the reverse
 
     def __len__(self) -> int:
         return self._count
 
+    @property
+    def has_holes(self) -> bool:
+        """True if there are regions, and some keys are in none of them."""
+        return bool(self._open_ends)
+
     def load(self, regions: Iterable[Region]) -> None:
         """Replace the contents of the index with `regions`, which may be in any order."""
-        ordered = sorted((region.start_key, region.region_id) for region in regions)
+        ordered = []
+        self._open_ends.clear()
+        for region in regions:
+            ordered.append((region.start_key, region.region_id))
+            self._toggle_ends(region)
+        ordered.sort()
         step = BLOCK_MAX // 2
         blocks = [ordered[first : first + step] for first in range(0, len(ordered), step)]
         self._starts = [[start for start, _ in block] for block in blocks]
@@ -50,11 +61,17 @@ class RangeIndex:
         copied._firsts = self._firsts.copy()
         copied._starts = [block.copy() for block in self._starts]
         copied._ids = [block.copy() for block in self._ids]
+        copied._open_ends = self._open_ends.copy()
         return copied
+
+    def _toggle_ends(self, region: Region) -> None:
+        """Account for a region that comes or goes. The empty start of all keys meets their empty end."""
+        self._open_ends ^= {region.start_key} ^ {region.end_key}
 
     def insert(self, region: Region) -> None:
         start = region.start_key
         self._count += 1
+        self._toggle_ends(region)
         if not self._firsts:
             self._firsts, self._starts, self._ids = [start], [[start]], [[region.region_id]]
             return
@@ -77,6 +94,7 @@ class RangeIndex:
         assert ids[position] == region.region_id
         del starts[position], ids[position]
         self._count -= 1
+        self._toggle_ends(region)
         if starts:
             self._firsts[block] = starts[0]
         else:

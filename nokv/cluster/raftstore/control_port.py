@@ -38,6 +38,8 @@ class ControlPort(OraclePort, Protocol):
     """The address of every store, from the latest heartbeat's answer. The object is replaced when it changes."""
     lost_starts: Mapping[int, int]
     """For each store that was declared lost, the incarnation below which it is refused."""
+    has_holes: bool
+    """True if the rooted log has regions, but none for some keys."""
 
     @property
     def views(self) -> Mapping[str, str]:

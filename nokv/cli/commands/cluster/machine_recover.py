@@ -15,6 +15,7 @@ from nokv.cli.output import emit, note, output_option
 from nokv.errors import UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.machine import check_own_address, check_owner, plan_machine
+from nokv.rpc.region import region_name
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.lost_regions import RegionsRecovered
@@ -103,8 +104,8 @@ def _keeps_and_loses(plan: MachineRecovered) -> tuple[list[str], list[str]]:
 
 def _of_regions(report: RegionsRecovered) -> tuple[list[str], list[str]]:
     regions = [describe(loss, report.store_id) for loss in report.recovered]
-    keeps = [f"region {region['region_id']}: {region['keeps']}" for region in regions]
-    return keeps, [f"region {region['region_id']}: {text}" for region in regions for text in region["loses"]]
+    keeps = [f"{region_name(region['region_id'])}: {region['keeps']}" for region in regions]
+    return keeps, [f"{region_name(region['region_id'])}: {text}" for region in regions for text in region["loses"]]
 
 
 def _plan_text(keeps: list[str], loses: list[str]) -> str:
@@ -119,8 +120,8 @@ def _result_text(payload: dict[str, Any]) -> str:
     else:
         text = "the cluster continues on this machine, which may have the only copy of the data"
     for region in payload["not_recovered"]:
-        region_id = region["region_id"]
-        text += f"\nPROBLEM  region {region_id} stays unavailable, because no running machine has all its keys"
+        name = region_name(region["region_id"])
+        text += f"\nPROBLEM  {name} stays unavailable, because no running machine has all its keys"
     for region in payload["left_out"]:
-        text += f"\nPROBLEM  region {region['region_id']} stays unavailable: {region['reason']}"
+        text += f"\nPROBLEM  {region_name(region['region_id'])} stays unavailable: {region['reason']}"
     return text + "".join(f"\n  next   {step}" for step in (*payload["next"], *payload["fill"]))

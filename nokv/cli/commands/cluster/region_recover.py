@@ -18,6 +18,7 @@ from nokv.cli.output import emit, note, output_option, quoted
 from nokv.cli.paths import complete_connections
 from nokv.cli.target import POSITIVE, coordinators_of, current_admin, current_tls_dir, db_option, tls_option
 from nokv.errors import UsageError
+from nokv.rpc.region import region_name
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.lost_regions import RegionGoal, RegionsRecovered
@@ -131,16 +132,15 @@ def _confirm(plan: RegionsRecovered, *, goal: RegionGoal, confirm: str, output: 
 
 
 def _plan_lines(item: dict[str, Any]) -> list[str]:
-    return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
+    return [region_name(item["region_id"]), f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
 
 
 def _result_text(result: dict[str, Any]) -> str:
     lines = []
     for region in result["not_recovered"]:
         ranges = " and ".join(range_text((keys["start_key"], keys["end_key"])) for keys in region["missing"])
-        lines.append(
-            f"region {region['region_id']} stays unavailable: no running store has {ranges}, and nor has this one"
-        )
+        name = region_name(region["region_id"])
+        lines.append(f"{name} stays unavailable: no running store has {ranges}, and nor has this one")
     if result["recreate"]:
         lines += [
             "to make those keys writable again, but empty, run this while the store is stopped:",

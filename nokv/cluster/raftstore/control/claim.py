@@ -108,9 +108,7 @@ class StoreIdClaim:
         known = await self.check_regions()
         lost: list[LostReplica] = []
         if not self.allowed:
-            self.removed = self._removed(known)
-            if record.lost:
-                self.removed += self._superseded(known)
+            self.removed = self._removed(known) + self._superseded(known)
         is_empty = not storage.meta.all_regions()
         # A new directory is allowed while no coordinator answers. If the meta-root is then rebuilt from the stores, it
         # knows of no earlier start either, and only the regions show that this store has had replicas.
@@ -161,7 +159,8 @@ class StoreIdClaim:
 
         # An earlier attempt may have been granted although its answer was lost. This one then repeats its number.
         was_granted = not record.lost and record.token == self.identity.next_token
-        number = record.incarnation if was_granted else record.incarnation + 1
+        # A rebuilt truth may have no start of this store. The other stores still refuse the numbers of earlier ones.
+        number = record.incarnation if was_granted else (record.incarnation or self.identity.incarnation) + 1
         try:
             await self._publish_start(number)
         except MemberRefused as error:
@@ -304,12 +303,10 @@ class StoreIdClaim:
         """Return the local regions that the meta-root does not list, and whose keys now belong to other stores."""
         storage = self._storage
         known_ids = {region.region_id for region in known}
-        elsewhere = [region for region in known if region.peer_on(storage.store_id) is None]
         return [
             mine
             for mine in storage.meta.regions()
-            if mine.region_id not in known_ids
-            and any(one.overlaps(mine) and one.epoch.version > mine.epoch.version for one in elsewhere)
+            if mine.region_id not in known_ids and any(one.has_taken_over(mine, storage.store_id) for one in known)
         ]
 
     def _forgotten(self, known: list[Region]) -> list[LostReplica]:

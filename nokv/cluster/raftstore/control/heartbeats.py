@@ -65,6 +65,8 @@ class Heartbeats:
     ) -> None:
         self.registered = asyncio.Event()
         """Set once the meta-root has registered this store. No event is published before that."""
+        self.on_holes: Callable[[], None] = lambda: None
+        """Called after each answer which says that the rooted log has no region for some keys."""
         self.has_reported_loss = False
         """True if the last heartbeat that a coordinator took has named a lost replica."""
         self.failures = 0
@@ -175,8 +177,10 @@ class Heartbeats:
         timestamps.range_safe_points = control.range_safe_points
 
     def _learn_cluster(self) -> None:
-        """Record what the last answer says about the other stores."""
+        """Record what the last answer says about the other stores and the regions."""
         storage, control = self._storage, self._control
+        if control.has_holes:
+            self.on_holes()
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses
             storage.other_stores.learn_addresses(dict(control.addresses))

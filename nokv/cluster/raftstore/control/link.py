@@ -16,6 +16,7 @@ from nokv.cluster.multiraft.transport import RaftTransport
 from nokv.cluster.raftstore.control.claim import StoreIdClaim
 from nokv.cluster.raftstore.control.cut_off import CutOffLeaders
 from nokv.cluster.raftstore.control.heartbeats import Heartbeats
+from nokv.cluster.raftstore.control.offers import RegionOffers
 from nokv.cluster.raftstore.control.progress import CatchUpMonitor
 from nokv.cluster.raftstore.control.rebuilder import ReplicaRebuilder
 from nokv.cluster.raftstore.control.registrar import Registrar
@@ -91,11 +92,13 @@ class ControlLink:
             store.router, store.storage.other_stores, store.timestamps, self._gate, peers, store.runtime, interval_s
         )
 
-        # The repair of lost replicas, and the loop that repeats the claim.
+        # The repair of lost replicas and of holes in the rooted log, and the loop that repeats the claim.
         self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, heartbeats, peers, store.size_limits)
         self.catch_up = CatchUpMonitor(
             store.storage, store.replicas.catching_up, store.snapshots, peers, store.runtime.now_ns
         )
+        self._offers = RegionOffers(store.storage, control)
+        heartbeats.on_holes = self._offers.soon
         self.registrar = Registrar(
             store.storage,
             claim,
@@ -114,6 +117,7 @@ class ControlLink:
         tasks.loop(self.heartbeats.run())
         tasks.loop(self._cut_off.run())
         tasks.loop(self.catch_up.run())
+        tasks.loop(self._offers.run())
         tasks.loop(self._operations.publisher.run(self.heartbeats.registered, self.registrar.check_born))
 
     @property

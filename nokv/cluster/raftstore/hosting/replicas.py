@@ -137,12 +137,15 @@ class Replicas:
         """
         storage = self._storage
         self.trusted = True
-        # A replica that is the only voter in this directory has not waited, and may turn out to be lost after all.
+        # A replica that is the only voter in this directory has not waited, and may turn out to be lost or removed.
         for lost in storage.lost:
             peer = self.router.find(lost.region_id)
             if peer is not None and peer.peer_id == lost.peer_id:
                 self._host.remove_group(lost.region_id)
                 self._stop_peer(peer, "its directory is an older copy")
+        for region in removed:
+            if (peer := self.router.find(region.region_id)) is not None and peer.hosted:
+                self._leave_behind(peer)
         waited, self.waiting = self.waiting, []
         gone = {region.region_id for region in removed}
         for region in waited:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import combinations, pairwise
 
 import pytest
 from hypothesis import given, settings
@@ -45,6 +46,22 @@ def test_it_agrees_with_a_sorted_list(block: int, data: st.DataObject) -> None:
         check(copied, regions)
     finally:
         ranges.BLOCK_MAX = before
+
+
+def test_it_knows_whether_keys_are_left_between_its_regions() -> None:
+    parts = [Region(number, *bounds) for number, bounds in enumerate(pairwise([b"", b"c", b"m", b"t", b""]))]
+    for count in range(len(parts) + 1):
+        for chosen in combinations(parts, count):
+            regions = {region.region_id: region for region in parts}
+            index, loaded = RangeIndex(regions), RangeIndex(regions)
+            for region in parts:
+                index.insert(region)
+            for region in set(parts) - set(chosen):
+                index.remove(region)
+            loaded.load(chosen)
+            assert index.has_holes == loaded.has_holes == index.copy(regions).has_holes == (0 < count < len(parts))
+    loaded.load([Region(1)])
+    assert not loaded.has_holes
 
 
 def check(index: RangeIndex, regions: dict[int, Region]) -> None:

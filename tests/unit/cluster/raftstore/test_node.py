@@ -71,6 +71,7 @@ class MemoryControl:
         self.timestamp = 1_000_000 << 18
         self.safe_point = self.timestamp_fence = 0
         self.lost_starts = {}
+        self.has_holes = False
         self.range_safe_points = RangeSafePoints()
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
