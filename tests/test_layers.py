@@ -130,6 +130,7 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/raftstore/control/cleaner.py",
         "nokv/cluster/raftstore/control/cut_off.py",
         "nokv/cluster/raftstore/control/heartbeats.py",
+        "nokv/cluster/raftstore/control/offers.py",
         "nokv/cluster/raftstore/control/progress.py",
         "nokv/cluster/raftstore/control/registrar.py",
         "nokv/cluster/raftstore/control/stale_peers.py",

@@ -34,6 +34,9 @@ class Scripted(SiteSim):
         for region, stores in zip(self.regions(), self._places, strict=True):
             await admin.until(partial(self._place, admin, region.region_id, stores), retry=NoKVError)
         await asyncio.sleep(10)  # In this virtual time, the stores delete the data that they have given away.
+        for store in self.stores:  # A store that loses power then starts with these descriptors.
+            store.life.call_soon(store.node.store.storage.db.flush)
+        await asyncio.sleep(1)
         self._without_majority = [(b"", b"")]
         await self._script(self)
 
@@ -89,6 +92,9 @@ def test_a_majority_that_returns_serves_its_keys_without_a_recovery():
 
 def test_the_hints_recover_the_keys_from_one_store_that_returns():
     async def script(sim):
+        for _ in range(5):
+            await sim.machines[3].stop(["store-3"])
+            await sim.machines[3].start(["store-3"])
         last_start = sim.machines[3].store.node.link.incarnation
         sim.lose_the_others()
         await sim.recover(SURVIVOR)
