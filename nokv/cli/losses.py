@@ -41,7 +41,8 @@ def describe(loss: RegionLoss, store_id: int) -> dict[str, Any]:
     lost, sources, missing = loss.region, loss.sources, loss.missing
     replicas = [source for source in sources if not source.is_outdated]
     outdated_ts = min((source.outdated_ts for source in sources if source.outdated_ts is not None), default=None)
-    peers = [peer for peer in lost.peers if peer.store_id != store_id]
+    members = lost.peers or [peer for source in sources for peer in source.region.peers]  # The log may have none.
+    peers = [peer for peer in members if peer.store_id != store_id]
     others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers) or "none"
 
     # The keys come from a replica, from the outdated copy of a store that was catching up, or from nowhere.

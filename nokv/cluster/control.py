@@ -207,6 +207,8 @@ class StoreRecord:
     """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""
     lost: bool = False
     """True if the store was declared lost, and has not started since."""
+    forgotten_starts: int = 0
+    """A number that no incarnation has reached which a recovery of the meta-root has lost."""
 
 
 def declared_lost(store_id: int) -> MemberRefused:

@@ -574,7 +574,7 @@ class StoreIdentityRequest(_message.Message):
     def __init__(self, store_id: _Optional[int] = ..., supports_v4: _Optional[bool] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "format_v5", "lost", "heartbeat_number", "version")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "format_v5", "lost", "heartbeat_number", "version", "forgotten_starts")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -587,6 +587,7 @@ class StoreIdentityResponse(_message.Message):
     LOST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    FORGOTTEN_STARTS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     token: str
@@ -599,7 +600,8 @@ class StoreIdentityResponse(_message.Message):
     lost: bool
     heartbeat_number: int
     version: str
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: _Optional[bool] = ..., switches_formats: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., lost: _Optional[bool] = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    forgotten_starts: int
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: _Optional[bool] = ..., switches_formats: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., lost: _Optional[bool] = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ..., forgotten_starts: _Optional[int] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)

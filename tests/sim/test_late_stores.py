@@ -8,7 +8,9 @@ import pytest
 
 from nokv.admin.maintenance.lost_regions import RegionGoal, recover_regions
 from nokv.admin.maintenance.move import move_region
+from nokv.cli.losses import describe
 from nokv.errors import NoKVError
+from nokv.local.changes import SiteGoal
 from nokv.local.recovery import MachineGoal
 from tests.sim.cluster.status import sim_admin
 from tests.sim.site.story import EPISODES, FIRST_KEYS, WAIT_S, SiteSim
@@ -50,6 +52,14 @@ class Scripted(SiteSim):
                     await admin.store(leader.config.address).remove_peer(region_id, peer.peer_id)
         return region
 
+    async def restart_often(self, number):
+        """Give a store a high incarnation, and return that."""
+        machine = self.machines[number]
+        for _ in range(10):
+            await machine.stop([machine.store.name])
+            await machine.start([machine.store.name])
+        return machine.store.node.link.incarnation
+
     def lose_the_others(self):
         for number in self.machines.keys() - {SURVIVOR}:
             self.machines[number].power_off()
@@ -90,12 +100,84 @@ def test_a_majority_that_returns_serves_its_keys_without_a_recovery():
     play(script)
 
 
+def test_a_majority_returns_after_the_third_machine_was_replaced():
+    async def script(sim):
+        sim.lose_the_others()
+        await sim.recover(SURVIVOR)
+        sim.lost = {2}
+        sim.machines[5].boot()
+        await asyncio.sleep(15)
+        await sim._command("replace", sim._change(SiteGoal(add=[sim._new_machine()], replaced="host-2")))
+        assert (await sim_admin(sim, sim.judge).state()).store(2).liveness == "tombstone"
+        for number in (1, 3):
+            sim.machines[number].boot()
+        assert await sim.keys() == FIRST_KEYS
+
+    play(script)
+
+
+def test_an_outdated_replica_that_returns_first_does_not_keep_the_present_regions_out():
+    async def script(sim):
+        admin = sim_admin(sim, sim.judge, wait_s=WAIT_S)
+        sim.machines[3].power_off()
+        await asyncio.sleep(8)
+        await admin.until(partial(move_region, admin, sim.regions()[2].region_id, {1, 2, 5}), retry=NoKVError)
+        await sim._patiently(b"8-", partial(sim.operator.split, key=b"8-"))
+        sim.lose_the_others()
+        await sim.recover(SURVIVOR)
+        for number in (3, 1, 2, 5):
+            sim.machines[number].boot()
+            await asyncio.sleep(20)
+        assert [route.region for route in (await admin.state()).routes] == sim.regions()
+        assert await sim.keys() == FIRST_KEYS
+
+    play(script)
+
+
+def test_the_data_of_a_region_that_has_moved_away_is_not_recovered_unasked():
+    async def script(sim):
+        admin, region_id = sim_admin(sim, sim.judge, wait_s=WAIT_S), sim.regions()[2].region_id
+        await admin.until(partial(move_region, admin, region_id, {1, 2, 3}), retry=NoKVError)
+        await sim._client().put(b"7-last", b"paid", timeout_s=WAIT_S)
+        sim.lose_the_others()
+        report = await sim.recover(SURVIVOR)
+        assert [str(reason) for reason in report.skipped.values()] == [f"region {region_id} has moved to other stores"]
+        for machine in sim.machines.values():
+            machine.boot()
+        assert b"7-last" in await sim.keys()
+
+    play(script, places=({1, 2, 4}, {1, 2, 3}, {1, 2, 4}))
+
+
+def test_lost_machines_that_return_together_do_not_overrule_the_recovered_regions():
+    """Their meta-roots have a majority of the lost log for a moment, so nothing stops their replicas at the start."""
+
+    async def script(sim):
+        sim.lose_the_others()
+        await sim.recover(SURVIVOR)
+        await sim._client().put(b"7-last", b"paid", timeout_s=WAIT_S)
+        for machine in sim.machines.values():
+            machine.boot()
+        await asyncio.sleep(30)
+        assert await sim.keys() == sorted([*FIRST_KEYS, b"7-last"])
+
+    play(script, places=[{1, 2, 4}] * 3)
+
+
+def test_a_new_disk_starts_above_the_incarnations_that_the_other_stores_remember():
+    async def script(sim):
+        last_start = await sim.restart_often(3)
+        sim.lose_the_others()
+        await sim.recover(SURVIVOR)
+        sim._meet_fate(sim.machines[3], "new_disk")
+        await asyncio.sleep(5)
+        assert sim.machines[3].store.node.link.incarnation > last_start
+
+    play(script)
+
+
 def test_the_hints_recover_the_keys_from_one_store_that_returns():
     async def script(sim):
-        for _ in range(5):
-            await sim.machines[3].stop(["store-3"])
-            await sim.machines[3].start(["store-3"])
-        last_start = sim.machines[3].store.node.link.incarnation
         sim.lose_the_others()
         await sim.recover(SURVIVOR)
         sim.lost = {1, 2}
@@ -103,7 +185,6 @@ def test_the_hints_recover_the_keys_from_one_store_that_returns():
             sim.machines[number].boot()
         await sim._follow_hints()
         assert await sim.keys() == FIRST_KEYS
-        assert sim.machines[3].store.node.link.incarnation > last_start  # Other stores refuse the earlier numbers.
 
     play(script)
 
@@ -117,6 +198,7 @@ def test_a_stopped_store_recovers_its_part_of_a_range_without_regions():
             report = await recover_regions(sim_admin(sim, sim.judge), db, 3, RegionGoal(every_region=True))
         assert [(loss.region.start_key, loss.region.end_key) for loss in report.recovered] == [(b"3-", b"6-")]
         assert [loss.missing for loss in report.gone] == [[(b"6-", b"")]]
+        assert "peer" in describe(report.recovered[0], 3)["loses"][0]  # The log does not know the other members.
         machine.boot()
         assert await sim._client().get(b"4-first", timeout_s=WAIT_S) == b"paid"
 

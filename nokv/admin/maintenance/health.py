@@ -143,7 +143,12 @@ _READVERTISE = Hint(
     needs=Needs.NOTHING,
     note="restart it with an address that all can reach",
 )
-_IF_UNCOVERED = (Hint("regions"), Hint("root log"), RECOVER_REGIONS, RECREATE_REGIONS)
+_START_FORGOTTEN = Hint(
+    "serve --store-id ID ...",
+    needs=Needs.NOTHING,
+    note="start the stores that were down when the meta-root was rebuilt",
+)
+_IF_UNCOVERED = (_START_FORGOTTEN, Hint("regions"), Hint("root log"), RECOVER_REGIONS, RECREATE_REGIONS)
 _SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
 
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from nokv.admin.core.admin import Admin
@@ -152,7 +153,7 @@ class Recovery:
                 if lacks_keys:
                     self._check_nowhere_else(region, evidence)
                 else:
-                    await self._check_newest(admin, region, evidence)
+                    await self._check_newest(admin, region, evidence, is_last_resort=recreate_empty)
             except PreconditionFailed as error:
                 skipped[region] = error
                 continue
@@ -255,11 +256,14 @@ class Recovery:
         """Return regions without an id or members for the keys that none of `regions` covers.
 
         A rooted log that was rebuilt from some of the stores has such keys. One without any region is merely new. The
-        directory has either all keys of each result or none, so that those which it has can be recovered alone.
+        results end at the borders of the local replicas, so that each of these can be recovered alone.
         """
-        holes = complement(key_ranges(regions)) if regions else []
-        missing = without(holes, key_ranges(local.region for local in self.replicas))
-        return [Region(0, start, end) for start, end in sorted([*without(holes, missing), *missing])]
+        borders = sorted({key for keys in key_ranges(local.region for local in self.replicas) for key in keys})
+        uncovered = []
+        for low, high in complement(key_ranges(regions)) if regions else ():
+            inside = [key for key in borders if low < key and (not high or key < high)]
+            uncovered += [Region(0, start, end) for start, end in pairwise([low, *inside, high])]
+        return uncovered
 
     def _with_newest_members(self, region: Region, evidence: _Evidence) -> Region:
         """Return the region with its newest known members. A leader may have died before it published a change."""
@@ -333,22 +337,30 @@ class Recovery:
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
-    async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence) -> None:
-        """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
+    async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence, *, is_last_resort: bool) -> None:
+        """Raise PreconditionFailed if another store is known to have a newer replica of the region.
+
+        `is_last_resort` is True if the user has said that no other disk is left.
+        """
         region_id = region.region_id
         named_id = region_id or self.sources(region)[0].region.region_id
         hint = f"recover it on a store with newer data, or accept the older data with --region {named_id}"
 
         # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
         if region.peer_on(self._store_id) is None:
-            if region.peers and self._was_replaced(region, evidence):
-                raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
+            if region.peers:
+                has_moved = self._was_replaced(region, evidence)
+            else:  # The log does not have the region, so only this store's last descriptor says who its members were.
+                is_left_over = any(old.region.peer_on(self._store_id) is None for old in self.sources(region))
+                has_moved = is_left_over and not is_last_resort
+            if has_moved:
+                raise PreconditionFailed(f"region {named_id} has moved to other stores", hint=hint)
             for peer in region.voters():  # Its store sends heartbeats, but has not said what it holds.
                 if peer.store_id not in evidence.stored and evidence.may_vote(region, peer):
                     raise PreconditionFailed(f"store {peer.store_id} runs with region {region_id}", hint=hint)
             for store_id in sorted(evidence.stored):
                 if self._has_later_copy(store_id, region, evidence):
-                    raise PreconditionFailed(f"store {store_id} has more of {region_name(region_id)}", hint=hint)
+                    raise PreconditionFailed(f"store {store_id} has more of region {named_id}", hint=hint)
 
         last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:

@@ -211,6 +211,7 @@ class CoordinatorCalls:
             lost=newest.lost or legacy.says_lost(newest.token),
             heard_ms=min(answer.heard_ms for answer in answers),
             heartbeat_number=max(numbers),
+            forgotten_starts=max(answer.forgotten_starts for answer in answers),
             is_converted=any(answer.format_v5 for answer in answers),
             has_old_coordinator=any(is_too_old(status.release.version) for status in statuses),
         )

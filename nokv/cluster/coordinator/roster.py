@@ -96,9 +96,12 @@ class StoreRoster:
         `check_owner` cannot tell that if the log was rebuilt without the store, because no start of it is recorded.
         """
         truth, region, store_id = self._follower.view.truth, report.region, report.leader.store_id
-        same = truth.region(region.region_id)
-        owners = truth.ranges.overlapping(region.start_key, region.end_key) if same is None else [same]
-        if any(owner.has_taken_over(region, store_id) for owner in owners):
+        if (same := truth.regions.get(region.region_id)) is not None:
+            is_replaced = same.epoch.is_recovered_since(region.epoch) and same.peer_on(store_id) is None
+        else:
+            owners = truth.ranges.overlapping(region.start_key, region.end_key)
+            is_replaced = any(owner.has_taken_over(region, store_id) for owner in owners)
+        if is_replaced:
             raise declared_lost(store_id)
 
     async def identity(self, store_id: int) -> StoreIdentity:

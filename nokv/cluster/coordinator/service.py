@@ -47,6 +47,7 @@ from nokv.cluster.metaroot.wire import (
     token_from_pb,
     token_to_pb,
 )
+from nokv.cluster.multiraft.membership.decide import NODE_BITS
 from nokv.cluster.release import own_release
 from nokv.cluster.timestamps import physical_ms
 from nokv.env.ports import Clock
@@ -438,6 +439,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         truth = self._node.view.truth
         if truth.is_converted and not request.supports_v5:
             raise no_way_back(f"store {request.store_id}")
+        # A recovery counts minutes in the high bits of the meta-roots' ids. A store starts far less often than that.
+        generation = max((root.peer_id >> NODE_BITS for root in truth.roots.values()), default=0)
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,
             incarnation=started.number,
@@ -448,6 +451,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             format_v4=truth.format_v4,
             format_v5=truth.format_v5,
             lost=started.lost,
+            forgotten_starts=generation,
             switches_formats=True,
             version=__version__,
             heartbeat_number=self._node.view.heartbeat_number(request.store_id, started.number),

@@ -60,6 +60,7 @@ from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.storage import LogStorage, entry_size_bytes
 from nokv.cluster.raft.types import (
     NO_NODE,
+    TERM_JUMP,
     Activity,
     ConfState,
     Entry,
@@ -406,6 +407,9 @@ class RaftCore:
         """Handle a message of an earlier term. Most are dropped, but some senders must be told of the newer term."""
         kind = message.type
         state = self.state
+        if state.term - message.term >= TERM_JUMP // 2:
+            # The sender is from before a recovery. If its group learnt this term, it could overrule the recovered one.
+            return
         if kind in _FROM_LEADER and kind is not _SNAP and (state.config.check_quorum or state.config.pre_vote):
             # The sender led an earlier term. With pre-vote or check-quorum it ignores this member's campaigns, so it
             # would never learn the newer term and this member would stay isolated. The response carries that term.

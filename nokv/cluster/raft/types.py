@@ -15,6 +15,7 @@ __all__ = [
     "NO_LIMIT",
     "NO_NODE",
     "ROLE_TRANSITIONS",
+    "TERM_JUMP",
     "Activity",
     "ConfState",
     "Entry",
@@ -33,6 +34,8 @@ __all__ = [
 NO_NODE = 0
 """The node id that stands for no leader or no vote."""
 NO_LIMIT = (1 << 63) - 1
+TERM_JUMP = 1_000_000
+"""A recovery that replaces the members of a group raises its term by this much, which no elections do."""
 LOCAL_APPEND_THREAD = (1 << 64) - 1
 """With asynchronous storage writes, the address of the local thread that handles MsgStorageAppend."""
 LOCAL_APPLY_THREAD = (1 << 64) - 2

@@ -160,7 +160,8 @@ class StoreIdClaim:
         # An earlier attempt may have been granted although its answer was lost. This one then repeats its number.
         was_granted = not record.lost and record.token == self.identity.next_token
         # A rebuilt truth may have no start of this store. The other stores still refuse the numbers of earlier ones.
-        number = record.incarnation if was_granted else (record.incarnation or self.identity.incarnation) + 1
+        last = record.incarnation or record.forgotten_starts
+        number = last if was_granted else last + 1
         try:
             await self._publish_start(number)
         except MemberRefused as error:
@@ -300,7 +301,7 @@ class StoreIdClaim:
         return found
 
     def _superseded(self, known: list[Region]) -> list[Region]:
-        """Return the local regions that the meta-root does not list, and whose keys now belong to other stores."""
+        """Return the local regions that the meta-root does not list, and whose keys were recovered on other stores."""
         storage = self._storage
         known_ids = {region.region_id for region in known}
         return [

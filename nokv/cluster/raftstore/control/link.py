@@ -97,7 +97,7 @@ class ControlLink:
         self.catch_up = CatchUpMonitor(
             store.storage, store.replicas.catching_up, store.snapshots, peers, store.runtime.now_ns
         )
-        self._offers = RegionOffers(store.storage, control)
+        self._offers = RegionOffers(store.leaders, store.topology, store.storage.other_stores, control)
         heartbeats.on_holes = self._offers.soon
         self.registrar = Registrar(
             store.storage,

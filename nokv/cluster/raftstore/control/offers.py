@@ -1,67 +1,86 @@
-"""Offers the rooted log those regions of a store that lie in its *holes*: the ranges for which it has no region.
+"""Offers the rooted log the regions that a store leads in its *holes*: the ranges for which it has no region.
 
-A log that was rebuilt from the stores lacks the regions of those that did not answer. When such a store returns, its
-descriptors count as they would have counted then. The regions serve again if they have a majority, and can otherwise be
-recovered like any other. Everything runs on one event loop.
+A log that was rebuilt from the stores lacks the regions of those that did not answer. Such a region serves again once
+a majority of it has returned and elected a leader. A replica without a leader is not offered, because its descriptor
+may be long outdated, and would keep the present one out. Everything runs on one event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 from nokv.cluster.keyspace import complement
 from nokv.cluster.metaroot.events import RegionBootstrapped, RootEvent, StoreJoined
 from nokv.cluster.raftstore.control_port import ControlPort
 from nokv.cluster.raftstore.data.outdated import key_ranges, without
-from nokv.cluster.raftstore.storage import Storage
-from nokv.errors import NoKVError, PreconditionFailed
-from nokv.rpc.region import Region, Store
+from nokv.cluster.raftstore.hosting.leaders import Leaders
+from nokv.cluster.raftstore.meta.other_stores import OtherStores
+from nokv.cluster.raftstore.tasks import outcome_of
+from nokv.cluster.raftstore.topology.changes import RegionTopology
+from nokv.errors import NoKVError
+from nokv.rpc.region import Region, Store, StoreState
 
 __all__ = ["RegionOffers"]
 
 logger = logging.getLogger("nokv.raftstore")
 
 PAUSE_S = 5.0
-"""The least time between two rounds. Each reads all regions, and a hole may stay until an operator fills it."""
+"""Minimum time between two rounds. Each reads all regions, and a hole may stay until an operator fills it."""
+REMOVAL_TIMEOUT_MS = 5_000
 
 
 class RegionOffers:
     """The offers of one store."""
 
-    def __init__(self, storage: Storage, control: ControlPort) -> None:
-        self._storage = storage
+    def __init__(self, leaders: Leaders, topology: RegionTopology, stores: OtherStores, control: ControlPort) -> None:
+        self._leaders = leaders
+        self._topology = topology
+        self._stores = stores
         self._control = control
         self._due = asyncio.Event()
 
     def soon(self) -> None:
         """Ask for a round, because the log has holes."""
-        self._due.set()
+        if self._leaders.led():
+            self._due.set()
 
     async def run(self) -> None:
         """Run the rounds that are asked for, until the task is cancelled."""
         while True:
             await self._due.wait()
             try:
-                holes = complement(key_ranges(await self._control.all_regions()))
-                for region in self._storage.meta.regions():
-                    if not without(key_ranges([region]), holes):
-                        await self._offer(region)
+                await self._offer_all()
             except NoKVError as error:
-                logger.debug("the next round offers the regions again: %s", error)
+                logger.info("the rooted log has keys without a region, and cannot be read: %s", error)
+            except Exception:  # a bad answer from the control plane must not stop the data path
+                logger.exception("offering regions to the rooted log failed in a way that is not known")
             await asyncio.sleep(PAUSE_S)
             self._due.clear()
+
+    async def _offer_all(self) -> None:
+        holes = complement(key_ranges(await self._control.all_regions()))
+        for region in [peer.region for peer in self._leaders.led()]:
+            if not without(key_ranges([region]), holes):
+                try:
+                    await self._offer(region)
+                except NoKVError as error:
+                    logger.info("the rooted log lacks region %d, and has not taken it: %s", region.region_id, error)
 
     async def _offer(self, region: Region) -> None:
         """Publish the region, together with those of its stores that the log lacks too."""
         events: list[RootEvent] = []
-        for store_id in sorted(region.stores()):
-            address = self._storage.other_stores.address_of(store_id)
-            if address and await self._control.get_store(store_id) is None:
-                events.append(StoreJoined(Store(store_id, address)))
-        try:
-            await self._control.publish_all([*events, RegionBootstrapped(region)])
-        except PreconditionFailed as refusal:  # Another store or a recovery has come first, or the region was removed.
-            logger.debug("the rooted log does not take region %d: %s", region.region_id, refusal)
-        else:
-            logger.info("region %d has filled a range for which the rooted log had none", region.region_id)
+        for peer in region.peers:
+            store = await self._control.get_store(peer.store_id)
+            if store is None:
+                events.append(StoreJoined(Store(peer.store_id, self._stores.address_of(peer.store_id))))
+            elif store.state is StoreState.TOMBSTONE:  # It seemed to have no replica, so it could leave for good.
+                region = await self._remove(region.region_id, peer.peer_id)
+        await self._control.publish_all([*events, RegionBootstrapped(region)])
+        logger.info("region %d has filled a range for which the rooted log had none", region.region_id)
+
+    async def _remove(self, region_id: int, peer_id: int) -> Region:
+        """Remove a peer without publishing a plan, which the log would refuse. Return the new descriptor."""
+        change = self._topology.plan_removal(region_id, peer_id)
+        return await outcome_of(partial(self._topology.propose, change, region_id, REMOVAL_TIMEOUT_MS))

@@ -183,12 +183,8 @@ class StalePeerChecker:
     async def _identify_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
         try:
             region, _leader = await self._peers.leader_of(self._storage.other_stores.address_of(from_store), region_id)
-            if region is None or self._new_replicas.introduced(region, peer_id, by_leader):
-                return
-            # A region without a majority has no leader, so the rooted log has to confirm what its candidate says.
-            rooted = await self._control.region_known(region_id)
-            if rooted is not None and any(voter.peer_id == peer_id for voter in rooted.voters()):
-                self._new_replicas.introduced(rooted, peer_id, by_leader=True)
+            if region is not None:
+                self._new_replicas.introduced(region, peer_id, by_leader)
         except (NoKVError, ValueError) as error:
             logger.debug("store %d does not say what peer %d is: %s", from_store, peer_id, error)
         finally:

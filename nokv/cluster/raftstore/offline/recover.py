@@ -23,6 +23,7 @@ from nokv.cluster.keyspace import CATALOG_KEY, ID_MAX, Catalog, encode_catalog
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.cluster.mvcc.locks import KIND_PUT, LockedKeys
+from nokv.cluster.raft.types import TERM_JUMP
 from nokv.cluster.raftstore.data.outdated import OutdatedRange, OutdatedRanges, key_ranges, without
 from nokv.cluster.raftstore.data.views import promoted_families, region_ranges, region_view
 from nokv.cluster.raftstore.meta import undated
@@ -47,8 +48,6 @@ from nokv.rpc.region import EPOCH_JUMP, Peer, Region, RegionState
 
 __all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
 
-TERM_JUMP = 1_000_000
-"""The increase of the Raft term. Coordinators ignore a leader whose term is below that of the lost one."""
 FAMILY_ID_JUMP = 1 << 22
 """A catalog that is recreated skips this many ids for each recovery, which is more than a cluster uses up."""
 PROBE_BYTES = 64 << 10
@@ -298,7 +297,7 @@ def _end_replica(meta: LocalMeta, batch: WriteBatch, region: Region) -> None:
 def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: Sequence[OutdatedRange]) -> None:
     """Add the records of a replica that keeps all promises which its `sources`, if any, have made to readers."""
     states = [source.state for source in sources] or [ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS)]
-    # The sources may be older than an earlier recovery, whose term a coordinator still knows.
+    # Coordinators ignore a leader below a term that they know. The sources may be older than an earlier recovery.
     state = ApplyState(
         index=max(old.index for old in states) + 1,
         term=max(max(old.term for old in states) + TERM_JUMP, _recoveries(region) * TERM_JUMP),

@@ -125,27 +125,24 @@ class NewReplicas:
         """Allow this peer to start with an empty log, because it is new and has never voted or acknowledged."""
         self._announced[region_id] = peer_id
 
-    def introduced(self, region: Region, peer_id: int, by_leader: bool) -> bool:
+    def introduced(self, region: Region, peer_id: int, by_leader: bool) -> None:
         """Classify an unknown peer, given the descriptor of its region from the store that wrote to it.
 
         It may belong to a local region whose split has not been applied yet, and is then ignored. It may be new, and is
         then announced. Otherwise it has voted and acknowledged entries before, and is recorded as lost. A candidate
-        cannot prove that, because its descriptor may be long outdated. Only in that case is the result False.
+        cannot prove that, because its descriptor may be long outdated.
         """
         storage, peer = self._storage, region.peer(peer_id)
         if peer is None or peer.store_id != storage.store_id or self._router.find(region.region_id) is not None:
-            return True
+            return
         if self._router.overlapping(region):
-            return True
+            return
         if (by_leader and not region.may_have_voted(peer)) or storage.gaps.is_new(region):
             self.announced(region.region_id, peer_id)
         elif by_leader:
             replica = LostReplica(region.region_id, peer_id, LossReason.EMPTY)
             storage.lost.add(replica)
             logger.warning("%s", replica.text)
-        else:
-            return False
-        return True
 
     def on_unknown_group(self, from_node: int, region_id: int, message: Message) -> None:
         """Handle a message for a replica that this store does not have, and start an empty one if that is safe.
