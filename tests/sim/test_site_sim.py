@@ -100,6 +100,11 @@ def test_a_returning_disk_fills_a_range_that_the_rebuilt_meta_root_lacks() -> No
 
 
 @pytest.mark.long(ci=True)
+def test_the_hints_lead_to_the_data_that_a_move_has_left_behind_if_no_other_is_left() -> None:
+    check(500657)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -21,6 +21,7 @@ import inspect
 import logging
 import math
 import random
+import re
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -45,7 +46,7 @@ from nokv.admin.promotion.parts import PART_BYTES
 from nokv.admin.promotion.rollout import Target
 from nokv.api.hints import Hint
 from nokv.cluster.keyspace import KeyRange
-from nokv.errors import NoKVError, Unavailable
+from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local.advice import for_site
 from nokv.local.changes import SiteGoal, change_site
 from nokv.local.cluster import LocalCluster, Machine, Outside
@@ -443,7 +444,14 @@ class SiteSim(ClusterSim):
 
     def _recovery(self, machine: SimMachine, goal: MachineGoal) -> Command:
         async def recover(admin: Admin) -> MachineRecovered:
-            report = await recover_machine(admin, machine, goal, self._confirm)
+            try:
+                report = await recover_machine(admin, machine, goal, self._confirm)
+            except PreconditionFailed as refusal:
+                # If no member's disk is left, the operator accepts the older data that a move has left behind.
+                moved = re.fullmatch(r"region (\d+) has moved to other stores", str(refusal))
+                if not (moved and self.doomed and f"--region {moved[1]}" in str(refusal.hint)):
+                    raise
+                report = await recover_machine(admin, machine, replace(goal, region_ids=[int(moved[1])]), self._confirm)
             self.given_up.clear()
             return report
 
