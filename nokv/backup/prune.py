@@ -185,7 +185,15 @@ def _kept_by_followers(
     has its chain kept only while it runs, or while that has the newest data."""
 
     def may_run(chain: Chain) -> bool:
-        return chain.ending is None and physical_ms(chain.until) > now_ms - SILENCE_S_MAX * 1000
+        if chain.ending is not None:
+            return False
+        silence_ms, newest = SILENCE_S_MAX * 1000, backups[-1]
+        if physical_ms(chain.until) > now_ms - silence_ms:
+            return True
+        # Another history may be on another machine. The two clocks may differ, so the repository's own times decide.
+        is_elsewhere = chain.base.history_id != newest.history_id
+        stored_ms = partial(_last_stored_ms, storage, catalog)
+        return is_elsewhere and stored_ms(chain.base) > stored_ms(newest) - silence_ms
 
     followed = catalog.followed(backups)
     if not ids & {base.id for base in followed}:
@@ -217,6 +225,12 @@ def _kept_by_followers(
         if may_run(chain) or physical_ms(chain.until) > min(cutoff_ms, newest_ms):
             kept.add(chain.base.id)
     return kept
+
+
+def _last_stored_ms(storage: Storage, catalog: Catalog, backup: Backup) -> int:
+    """Return the time at which the repository has last received a file of a backup or of its chain."""
+    files = [*catalog.folders[backup.id].values(), *storage.list(f"{CHANGES}/{backup.id}")]
+    return max(file.modified_ms for file in files)
 
 
 def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: bool = False) -> Pruned:

@@ -18,6 +18,11 @@ def test_as_many_new_writes_as_were_lost_are_restored_although_the_clock_has_gon
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
+def test_a_follower_whose_clock_is_ahead_keeps_the_running_chain_of_another_machine():
+    outcome = run_seed("backup", 799445136, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error
+
+
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", BACKUP_MUTANTS)
 def test_a_planted_bug_is_found(mutant):
