@@ -105,6 +105,11 @@ def test_the_hints_lead_to_the_data_that_a_move_has_left_behind_if_no_other_is_l
 
 
 @pytest.mark.long(ci=True)
+def test_a_recovery_advises_a_restore_if_no_disk_with_data_is_left() -> None:
+    check(501132)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -7,7 +7,7 @@ or new ones.
 
 From the state that this reaches, the operator does only what `nokv status` and the errors suggest. The checks are:
 
-- Following the hints leads to a healthy status.
+- Following the hints leads to a healthy status, or to the advice to restore a backup if no disk with data is left.
 - No acknowledged write is missing, unless a confirmed recovery has named its range. A key is given up altogether only
   if no disk with it is left.
 - A healthy site survives the loss of any one machine.
@@ -47,7 +47,7 @@ from nokv.admin.promotion.rollout import Target
 from nokv.api.hints import Hint
 from nokv.cluster.keyspace import KeyRange
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
-from nokv.local.advice import for_site
+from nokv.local.advice import RESTORE_SITE, for_site
 from nokv.local.changes import SiteGoal, change_site
 from nokv.local.cluster import LocalCluster, Machine, Outside
 from nokv.local.promote.goal import MigrationGoal
@@ -119,6 +119,10 @@ class Risk(IntEnum):
     MACHINES = 1
     WRITES = 2
     KEYS = 3
+
+
+class _NeedsBackup(Exception):
+    """Every disk with data is lost, and a recovery has rightly said that only a restore is left."""
 
 
 class _Option(NamedTuple):
@@ -249,7 +253,10 @@ class SiteSim(ClusterSim):
         await asyncio.sleep(self.random.uniform(0.0, 1.0))
         self.note(self.episode)
         await getattr(self, f"_{self.episode}")()
-        await self._follow_hints()
+        try:
+            await self._follow_hints()
+        except _NeedsBackup:
+            return
         if writer.done():
             writer.result()
         writer.cancel()
@@ -646,7 +653,9 @@ class SiteSim(ClusterSim):
             if options := self._starts() if health is None else options:
                 chosen = min(options, key=lambda option: (self._tried[option.name], option.risk))
                 self._tried[chosen.name] += chosen.risk > Risk.NONE
-                await chosen.run()
+                outcome = await chosen.run()
+                if isinstance(outcome, NoKVError) and outcome.hint == RESTORE_SITE and self.doomed == set(FIRST_KEYS):
+                    raise _NeedsBackup
             before = [] if options else hints
             await asyncio.sleep(PATIENCE_S)
         self.given_up.clear()
