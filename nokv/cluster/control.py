@@ -208,7 +208,7 @@ class StoreRecord:
     lost: bool = False
     """True if the store was declared lost, and has not started since."""
     forgotten_starts: int = 0
-    """A number that no incarnation has reached which a recovery of the meta-root has lost."""
+    """An upper bound on the incarnations that a recovery of the meta-root has lost."""
 
 
 def declared_lost(store_id: int) -> MemberRefused:

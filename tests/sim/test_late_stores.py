@@ -100,6 +100,21 @@ def test_a_majority_that_returns_serves_its_keys_without_a_recovery():
     play(script)
 
 
+def test_a_returning_coordinator_does_not_answer_its_store_from_the_lost_log():
+    """Its meta-root has missed the store's last start, so that log would take the directory for an older copy."""
+
+    async def script(sim):
+        await sim.restart_often(3)
+        sim.lose_the_others()
+        await sim.recover(SURVIVOR)
+        for number in (3, 1):
+            sim.machines[number].boot()
+            await asyncio.sleep(30)
+        assert await sim.keys() == FIRST_KEYS
+
+    play(script)
+
+
 def test_a_majority_returns_after_the_third_machine_was_replaced():
     async def script(sim):
         sim.lose_the_others()

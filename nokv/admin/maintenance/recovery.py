@@ -153,7 +153,7 @@ class Recovery:
                 if lacks_keys:
                     self._check_nowhere_else(region, evidence)
                 else:
-                    await self._check_newest(admin, region, evidence, is_last_resort=recreate_empty)
+                    await self._check_newest(admin, region, evidence)
             except PreconditionFailed as error:
                 skipped[region] = error
                 continue
@@ -241,7 +241,7 @@ class Recovery:
         if self._store_id not in state.stores:
             raise PreconditionFailed(
                 f"the rooted log does not know store {self._store_id}",
-                hint="start it, so that it joins with its regions",
+                hint="start it once so that it registers, then stop it and run this again",
             )
         if self._store_id not in members:
             raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
@@ -337,11 +337,8 @@ class Recovery:
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
-    async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence, *, is_last_resort: bool) -> None:
-        """Raise PreconditionFailed if another store is known to have a newer replica of the region.
-
-        `is_last_resort` is True if the user has said that no other disk is left.
-        """
+    async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence) -> None:
+        """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
         named_id = region_id or self.sources(region)[0].region.region_id
         hint = f"recover it on a store with newer data, or accept the older data with --region {named_id}"
@@ -351,8 +348,7 @@ class Recovery:
             if region.peers:
                 has_moved = self._was_replaced(region, evidence)
             else:  # The log does not have the region, so only this store's last descriptor says who its members were.
-                is_left_over = any(old.region.peer_on(self._store_id) is None for old in self.sources(region))
-                has_moved = is_left_over and not is_last_resort
+                has_moved = any(old.region.peer_on(self._store_id) is None for old in self.sources(region))
             if has_moved:
                 raise PreconditionFailed(f"region {named_id} has moved to other stores", hint=hint)
             for peer in region.voters():  # Its store sends heartbeats, but has not said what it holds.

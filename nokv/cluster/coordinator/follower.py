@@ -122,11 +122,9 @@ class LogFollower:
         self.reads_served += 1
 
         # 1. Find the revision that the view must reach. A strong read asks the meta-root for the newest one.
-        needed = at_least.revision
+        needed, was_known = at_least.revision, self.view.known
         if freshness is Freshness.STRONG:
-            state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
-            self.view.heard_of(state.last)
-            needed = max(needed, state.last.revision)
+            needed = max(needed, await self._newest_revision(timeout_s))
 
         # 2. Wait for the first state of the log, and then for that revision.
         if not self.view.known:
@@ -134,6 +132,8 @@ class LogFollower:
             # An empty log never reaches revision 1, but its state may have arrived during the wait.
             if not seen and not self.view.known:
                 raise Unavailable("this coordinator has not heard from any meta-root yet")
+        if freshness is Freshness.STRONG and not was_known and self.view.served.revision > needed:
+            await self._newest_revision(timeout_s)  # The first state may have come from a member with a lost log.
         if self.view.served.revision < needed and not await self.until_seen(needed, timeout_s):
             raise Unavailable(f"the view is at revision {self.view.served.revision}, asked for {needed}")
 
@@ -143,6 +143,15 @@ class LogFollower:
                 raise Unavailable("the meta-root is out of reach: a bounded read cannot tell how old it would be")
             if self.view.lag > max_lag and not await self.until_seen(self.view.current.revision - max_lag, timeout_s):
                 raise Unavailable(f"the view lags {self.view.lag} revisions, more than {max_lag}")
+
+    async def _newest_revision(self, timeout_s: float) -> int:
+        """Ask the meta-root for its last revision. Raises Unavailable if the view is beyond it, in a lost log."""
+        seen = self.view.served.revision
+        state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
+        if state.last.revision < seen:
+            raise Unavailable("this coordinator has seen events that a recovery of the meta-roots has lost")
+        self.view.heard_of(state.last)
+        return state.last.revision
 
     async def until_seen(self, revision: int, timeout_s: float) -> bool:
         """Wait until the view has applied `revision`. Return False if the timeout passes first."""

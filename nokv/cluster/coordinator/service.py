@@ -439,7 +439,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         truth = self._node.view.truth
         if truth.is_converted and not request.supports_v5:
             raise no_way_back(f"store {request.store_id}")
-        # A recovery counts minutes in the high bits of the meta-roots' ids. A store starts far less often than that.
+        # A recovery counts minutes in the high bits of the meta-roots' ids. A store starts less than once a minute.
         generation = max((root.peer_id >> NODE_BITS for root in truth.roots.values()), default=0)
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,

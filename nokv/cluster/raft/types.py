@@ -35,7 +35,7 @@ NO_NODE = 0
 """The node id that stands for no leader or no vote."""
 NO_LIMIT = (1 << 63) - 1
 TERM_JUMP = 1_000_000
-"""A recovery that replaces the members of a group raises its term by this much, which no elections do."""
+"""A recovery of a region raises its term by at least this much, far more than elections do."""
 LOCAL_APPEND_THREAD = (1 << 64) - 1
 """With asynchronous storage writes, the address of the local thread that handles MsgStorageAppend."""
 LOCAL_APPLY_THREAD = (1 << 64) - 2

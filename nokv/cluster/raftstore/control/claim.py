@@ -160,7 +160,7 @@ class StoreIdClaim:
         # An earlier attempt may have been granted although its answer was lost. This one then repeats its number.
         was_granted = not record.lost and record.token == self.identity.next_token
         # A rebuilt truth may have no start of this store. The other stores still refuse the numbers of earlier ones.
-        last = record.incarnation or record.forgotten_starts
+        last = record.incarnation or max(record.forgotten_starts, self.identity.incarnation)
         number = last if was_granted else last + 1
         try:
             await self._publish_start(number)

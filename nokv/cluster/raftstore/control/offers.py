@@ -1,4 +1,4 @@
-"""Offers the rooted log the regions that a store leads in its *holes*: the ranges for which it has no region.
+"""Publishes the regions that this store leads in the *holes* of the rooted log: the keys that are in no region.
 
 A log that was rebuilt from the stores lacks the regions of those that did not answer. Such a region serves again once
 a majority of it has returned and elected a leader. A replica without a leader is not offered, because its descriptor
@@ -53,7 +53,7 @@ class RegionOffers:
             try:
                 await self._offer_all()
             except NoKVError as error:
-                logger.info("the rooted log has keys without a region, and cannot be read: %s", error)
+                logger.info("cannot read the regions of the rooted log to fill its holes: %s", error)
             except Exception:  # a bad answer from the control plane must not stop the data path
                 logger.exception("offering regions to the rooted log failed in a way that is not known")
             await asyncio.sleep(PAUSE_S)
