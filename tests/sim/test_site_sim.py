@@ -110,6 +110,11 @@ def test_a_recovery_advises_a_restore_if_no_disk_with_data_is_left() -> None:
 
 
 @pytest.mark.long(ci=True)
+def test_a_region_that_still_needs_its_only_former_voter_is_not_healthy() -> None:
+    check(799445257)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -706,7 +706,7 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     has_majority = region.has_majority({peer.store_id for peer in voters if peer not in missing})
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
 
-    problem = _judge_voters(region, voters, missing, facts, has_leader=leader is not None)
+    problem = _judge_voters(region, voters, missing, facts, has_leader=leader is not None) or _judge_swap(region)
     problems = [problem] if problem else []
     behind = _behind(status) if status is not None and leader is not None else {}
     for peer in region.peers:
@@ -728,6 +728,16 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
     return row, problems
+
+
+def _judge_swap(region: Region) -> _RegionFinding | None:
+    """Return a problem if the new voters of a swap could lose a store, but the former ones, who still count, cannot."""
+    if not region.former_voters or _spare(len(region.former_voters), 0) or not _spare(len(region.voters()), 0):
+        return None
+    until = "until the new voters have taken over"
+    several = f"depend on their former voters {until}"
+    text = f"region {region.region_id} depends on its former voters {until}"
+    return _RegionFinding(Severity.WEAKENS, text, several, several)
 
 
 def _newest_descriptor(region: Region, leader_status: RegionStatus | None, facts: Facts) -> Region:
