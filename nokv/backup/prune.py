@@ -122,7 +122,8 @@ def prune(
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
             surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
-            surplus -= _kept_by_followers(storage, catalog, good, surplus, int(time.time() * 1000))
+            now_ms = int(time.time() * 1000)
+            surplus -= _kept_by_followers(storage, catalog, good, surplus, now_ms, file_now_ms=now_ms)
             if surplus:  # Older backups may go only if the newest one can be restored.
                 newest = backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1]
                 _check_intact(storage, newest)
@@ -153,13 +154,15 @@ def expire(storage: Storage, source: str, now_ms: int, earlier: Catalog | None =
     """Remove the bases and changes of a source that are older than its follower keeps. Other backups stay."""
     catalog = read_catalog(storage, earlier)
     removed: set[str] = set()
+    # The caller has just stored a base, so the newest file has the present time of the repository's clock.
+    file_now_ms = max((file.modified_ms for files in catalog.folders.values() for file in files.values()), default=0)
     # In some containers each start looks like a copy, and `--keep` promises nothing beyond its period.
     for backups in _groups(storage, catalog, catalog.sources().get(source, []), trust_copies=True):
         followed = catalog.followed(backups)
         # Another follower, which keeps everything, may have made the newest base just now.
         has_period = bool(followed and catalog.keep_s(followed[-1].id))
         older = {base.id for base in followed[:-1]} if has_period else set()
-        removed |= older - _kept_by_followers(storage, catalog, backups, older, now_ms)
+        removed |= older - _kept_by_followers(storage, catalog, backups, older, now_ms, file_now_ms)
     return _remove(storage, catalog, removed)
 
 
@@ -176,24 +179,24 @@ def discard(storage: Storage, backup_id: str) -> None:
 
 
 def _kept_by_followers(
-    storage: Storage, catalog: Catalog, backups: list[Backup], ids: set[str], now_ms: int
+    storage: Storage, catalog: Catalog, backups: list[Backup], ids: set[str], now_ms: int, file_now_ms: int
 ) -> set[str]:
     """Return those of `ids` that must stay for the sake of a follower. `backups` are one group, oldest first.
 
     The period is that of the newest follower, or the longest of those that are running. The last backup from before the
     period stays too, because after a long pause it is the only copy of the data as it was. A follower without a period
-    has its chain kept only while it runs, or while that has the newest data."""
+    has its chain kept only while it runs, or while that has the newest data. `file_now_ms` is the present on the clock
+    that dates the repository's files."""
 
     def may_run(chain: Chain) -> bool:
         if chain.ending is not None:
             return False
-        silence_ms, newest = SILENCE_S_MAX * 1000, backups[-1]
+        silence_ms = SILENCE_S_MAX * 1000
         if physical_ms(chain.until) > now_ms - silence_ms:
             return True
-        # Another history may be on another machine. The two clocks may differ, so the repository's own times decide.
-        is_elsewhere = chain.base.history_id != newest.history_id
-        stored_ms = partial(_last_stored_ms, storage, catalog)
-        return is_elsewhere and stored_ms(chain.base) > stored_ms(newest) - silence_ms
+        # Another history may be on a machine whose clock differs, so the times of its files count too.
+        is_elsewhere = chain.base.history_id != backups[-1].history_id
+        return is_elsewhere and _last_stored_ms(storage, catalog, chain.base) > file_now_ms - silence_ms
 
     followed = catalog.followed(backups)
     if not ids & {base.id for base in followed}:

@@ -19,7 +19,7 @@ from nokv.backup.catalog import freshness, read_catalog
 from nokv.backup.chain import HEARTBEAT_S, SILENCE_S_MAX, Ending, read_chain
 from nokv.backup.create import create_from_database
 from nokv.backup.prune import expire, prune
-from nokv.backup.restore import verify
+from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
 from nokv.backup.times import format_time, parse_timestamp
 from nokv.cluster.timestamps import physical_ms
@@ -655,6 +655,23 @@ def test_starts_with_a_clock_that_is_ahead_prune_nothing(data, place, days_ahead
         with following(data, place, keep_s=7 * 86400, ports=Ports(SteppedClock(minutes * 60_000))):
             pass
     assert not prune(place, keep_last=1).removed and len(list(place.glob("changes/*"))) == 5
+
+
+def test_the_follower_of_another_history_counts_as_running_while_its_files_are_new(data, place, tmp_path):
+    """Its clock is a day behind. The copy of the repository is what it leaves if it is killed."""
+    with following(data, tmp_path / "live", source="shop", ports=Ports(SteppedClock(-86_400_000))) as running:
+        running.moment()
+        shutil.copytree(tmp_path / "live", place)
+    restore(place, tmp_path / "restored")
+    with nokv.open(tmp_path / "restored") as db:
+        db.put(b"later", b"1")
+        create_from_database(db, place, source="shop")
+    assert not prune(place, keep_last=1).removed
+
+    long_ago_s = time.time() - 2 * SILENCE_S_MAX
+    for path in place.rglob("*"):
+        os.utime(path, (long_ago_s, long_ago_s))
+    assert len(prune(place, keep_last=1).removed) == 1
 
 
 def test_the_period_is_kept_with_the_state_before_it(data, place, monkeypatch):
