@@ -175,6 +175,7 @@ class SiteSim(ClusterSim):
         self.acknowledged: set[bytes] = set()
         self.doomed: set[bytes] = set()
         """The first keys of which no disk has a copy any more."""
+        self._doomed_ids: set[int] = set()
         self._without_majority: list[KeyRange] = []
         self.emptied: set[bytes] = set()
         self.given_up: list[KeyRange] = []
@@ -253,14 +254,15 @@ class SiteSim(ClusterSim):
         await asyncio.sleep(self.random.uniform(0.0, 1.0))
         self.note(self.episode)
         await getattr(self, f"_{self.episode}")()
-        try:
+        is_healthy = False
+        with suppress(_NeedsBackup):
             await self._follow_hints()
-        except _NeedsBackup:
-            return
+            is_healthy = True
         if writer.done():
             writer.result()
         writer.cancel()
-        await self._check_survival()
+        if is_healthy:
+            await self._check_survival()
 
     async def _begin(self) -> None:
         """Start the site, and give it regions with three replicas."""
@@ -456,7 +458,7 @@ class SiteSim(ClusterSim):
             except PreconditionFailed as refusal:
                 # If no member's disk is left, the operator accepts the older data that a move has left behind.
                 moved = re.fullmatch(r"region (\d+) has moved to other stores", str(refusal))
-                if not (moved and self.doomed and f"--region {moved[1]}" in str(refusal.hint)):
+                if not (moved and int(moved[1]) in self._doomed_ids and f"--region {moved[1]}" in str(refusal.hint)):
                     raise
                 report = await recover_machine(admin, machine, replace(goal, region_ids=[int(moved[1])]), self._confirm)
             self.given_up.clear()
@@ -602,7 +604,9 @@ class SiteSim(ClusterSim):
         regions = self.regions()
         self._without_majority = [(one.start_key, one.end_key) for one in regions if not one.has_majority(left)]
         disks = left | {number for number, fate in fates.items() if fate == "old_disk"}
-        self.doomed = {key for one in regions for key in FIRST_KEYS if one.contains(key) and not disks & one.stores()}
+        doomed = [one for one in regions if not disks & one.stores()]
+        self._doomed_ids = {one.region_id for one in doomed}
+        self.doomed = {key for one in doomed for key in FIRST_KEYS if one.contains(key)}
         self.note("lost", f"{fates} with {regions}")
         for machine in victims:
             machine.power_off()
