@@ -734,9 +734,9 @@ def _judge_swap(region: Region) -> _RegionFinding | None:
     """Return a problem if the new voters of a swap could lose a store, but the former ones, who still count, cannot."""
     if not region.former_voters or _spare(len(region.former_voters), 0) or not _spare(len(region.voters()), 0):
         return None
-    until = "until the new voters have taken over"
-    several = f"depend on their former voters {until}"
-    text = f"region {region.region_id} depends on its former voters {until}"
+    risk = "until that ends, the loss of a former voter stops"
+    text = f"region {region.region_id} is changing its voters: {risk} its writes"
+    several = f"are changing their voters: {risk} their writes"
     return _RegionFinding(Severity.WEAKENS, text, several, several)
 
 

@@ -145,7 +145,7 @@ class LogFollower:
                 raise Unavailable(f"the view lags {self.view.lag} revisions, more than {max_lag}")
 
     async def _newest_revision(self, timeout_s: float) -> int:
-        """Ask the meta-root for its last revision. Raises Unavailable if the view is beyond it, in a lost log."""
+        """Return the meta-root's last revision. Raises Unavailable if the view has a later one, from a lost log."""
         seen = self.view.served.revision
         state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
         if state.last.revision < seen:

@@ -407,7 +407,8 @@ class RaftCore:
         """Handle a message of an earlier term. Most are dropped, but some senders must be told of the newer term."""
         kind = message.type
         state = self.state
-        if state.term - message.term >= TERM_JUMP // 2 and kind is not _STORAGE_APPEND_RESP:
+        is_remote = kind is not _STORAGE_APPEND_RESP
+        if is_remote and state.term - message.term >= TERM_JUMP // 2:
             # The sender is from before a recovery. If its group learnt this term, it could overrule the recovered one.
             return
         if kind in _FROM_LEADER and kind is not _SNAP and (state.config.check_quorum or state.config.pre_vote):
