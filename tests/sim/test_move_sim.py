@@ -6,7 +6,7 @@ import pytest
 
 from nokv.cluster.coordinator.scheduler import Scheduler
 from tests.sim.cluster.moves import CASES, MOVE_MUTANTS, MoveSim
-from tests.sim.seeds import first_found
+from tests.sim.seeds import first_found, run_seed
 from tests.sim.values import Violation
 
 SEEDS = 1_000
@@ -31,6 +31,12 @@ def test_a_client_without_a_coordinator_keeps_a_route_that_a_lagging_replica_ref
 @pytest.mark.long(ci=True)
 def test_a_move_that_meets_a_join_can_be_tried_again() -> None:
     MoveSim(799000733).run()
+
+
+@pytest.mark.long(ci=True)
+def test_a_move_goes_on_if_the_join_in_its_way_ends_meanwhile() -> None:
+    outcome = run_seed("moves", 799457413, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error
 
 
 def test_a_broken_invariant_of_the_operations_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -145,11 +145,9 @@ class EventPublisher:
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
                 try:
                     await self._control.publish(planned)
-                except PreconditionFailed:  # An abandoned plan may be in the way. If so, cancel it and try once more.
-                    regions = (change.target, change.source) if isinstance(change, MergePlan) else (region,)
-                    cancelled = [await self._take_back_plans(one.region_id) for one in regions]
-                    if not any(cancelled):
-                        raise
+                except PreconditionFailed:  # The plan that is in the way may be abandoned, or may be just ending.
+                    for one in (change.target, change.source) if isinstance(change, MergePlan) else (region,):
+                        await self._take_back_plans(one.region_id)
                     await self._control.publish(planned)
         except (Unavailable, RetryError, TimeoutError) as error:
             detail = f"planned event not published: {str(error) or type(error).__name__}"
@@ -176,19 +174,22 @@ class EventPublisher:
         except (NoKVError, TimeoutError) as error:
             logger.info("region %d: the plan %s stays for now: %r", region_id, change.transition_id, error)
 
-    async def _take_back_plans(self, region_id: int) -> bool:
-        """Cancel the abandoned plans of a region, and return True if there were any.
+    async def _take_back_plans(self, region_id: int) -> None:
+        """Cancel the abandoned plans of a region.
 
         A plan is abandoned when its leader died or lost the leadership before proposing it. The meta-root accepts no
         other plan for the region while it is pending.
         """
         if not self._topology.changes_nothing(region_id):
-            return False
+            return
         plans = [plan for plan in await self._control.planned_changes(region_id) if plan.kind in _CANCELLED]
         if not plans:  # the region may be the source of a planned merge
             all_plans = await self._control.planned_changes(_ALL_REGIONS)
             plans = [plan for plan in all_plans if source_of_merge(plan) == region_id]
         for plan in plans:
-            await self._control.publish(_CANCELLED[plan.kind](plan.transition_id, plan.region_id))
-            logger.info("region %d: cancelled the abandoned plan %s", region_id, plan.transition_id)
-        return bool(plans)
+            try:
+                await self._control.publish(_CANCELLED[plan.kind](plan.transition_id, plan.region_id))
+            except PreconditionFailed as refusal:  # The change had been applied, and its event has come first.
+                logger.debug("region %d: no plan to cancel: %s", region_id, refusal)
+            else:
+                logger.info("region %d: cancelled the abandoned plan %s", region_id, plan.transition_id)
