@@ -115,6 +115,11 @@ def test_a_region_that_still_needs_its_only_former_voter_is_not_healthy() -> Non
 
 
 @pytest.mark.long(ci=True)
+def test_the_status_sees_a_coordinator_that_has_started_after_the_loss_of_all_meta_roots() -> None:
+    check(799457308)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -23,6 +23,7 @@ from nokv.admin.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.cluster.control import CatchUpProgress, Reach
 from nokv.cluster.coordinator.disks import Disk
+from nokv.cluster.coordinator.follower import CatchUp
 from nokv.cluster.coordinator.placement import Candidate, host_of
 from nokv.cluster.coordinator.wire import reach_from_pb
 from nokv.cluster.metaroot.client import RootCalls
@@ -604,12 +605,23 @@ async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *,
 async def _ask_coordinator(admin: Admin, address: str, timeout_s: float | None = None) -> _Answer:
     admin = admin.using(timeout_s=timeout_s or admin.timeout_s)
     try:
-        view = await admin.view(address, await admin.coordinator(address).status_message())
+        view = await _view_of(admin, address)
     except WrongCluster as error:
         return _Answer(CoordinatorFacts(address, error=str(error), wrong_cluster=error), view=None)
     except NoKVError as error:
         return _Answer(CoordinatorFacts(address, error=str(error)), view=None)
     return _Answer(coordinator_facts(address, view.status), view)
+
+
+async def _view_of(admin: Admin, address: str) -> ClusterState:
+    """Return a coordinator's view. It is empty if the coordinator has reached no meta-root since its start."""
+    status = await admin.coordinator(address).status_message()
+    try:
+        return await admin.view(address, status)
+    except Unavailable, DeadlineExceeded:
+        if status.view.catch_up != CatchUp.BOOTSTRAPPING.value:
+            raise
+        return ClusterState(address, status, {}, [])
 
 
 def _operation(running: OperationUnderWay) -> OperationFacts:
