@@ -16,7 +16,7 @@ from nokv.cluster.coordinator.placement import host_of
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRow, StoreRow
 
-__all__ = ["RESTORE_SITE", "for_machines", "for_site"]
+__all__ = ["RECOVER_MACHINE", "RESTORE_SITE", "for_machines", "for_site"]
 
 START_MACHINE = Hint(
     "cluster up --db FOLDER",

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.conversion import is_conversion
-from nokv.admin.maintenance.facts import Facts
+from nokv.admin.maintenance.facts import Facts, NoMetaRoot
 from nokv.admin.maintenance.health import IF_RETIRED, disruptions
 from nokv.admin.maintenance.reports import Health
 from nokv.admin.maintenance.views import cluster
 from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import NotTrusted, Unavailable
-from nokv.local.advice import RESTORE_SITE, for_machines, for_site
+from nokv.local.advice import RECOVER_MACHINE, RESTORE_SITE, for_machines, for_site
 from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord
 from nokv.local.departures import departed
 from nokv.local.readiness import connect_error
@@ -81,6 +81,8 @@ async def folder_status(
                 raise
             folder = SiteFolder(local.directory, local.outside.coordinators)
             hint = f"start the machines. {folder.silence_hint}. After a loss: {RESTORE_SITE}"
+            if isinstance(error, NoMetaRoot):  # A machine is left, and may have the data.
+                hint = f"start the other machines. After a loss: {RECOVER_MACHINE}"
             raise Unavailable(str(error), hint=hint) from None
         payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
         if local.promotion is None:  # A directory that has joined does not know how the other machines are run.

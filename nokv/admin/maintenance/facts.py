@@ -23,7 +23,6 @@ from nokv.admin.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.cluster.control import CatchUpProgress, Reach
 from nokv.cluster.coordinator.disks import Disk
-from nokv.cluster.coordinator.follower import CatchUp
 from nokv.cluster.coordinator.placement import Candidate, host_of
 from nokv.cluster.coordinator.wire import reach_from_pb
 from nokv.cluster.metaroot.client import RootCalls
@@ -40,6 +39,7 @@ __all__ = [
     "TIMEOUT_S",
     "CoordinatorFacts",
     "Facts",
+    "NoMetaRoot",
     "OperationFacts",
     "RootFacts",
     "StoreFacts",
@@ -72,6 +72,10 @@ CHANGING_MAX = 64
 """If more regions than this seem to lack something, the cause is no split or merge, and they are not asked again."""
 
 
+class NoMetaRoot(Unavailable):
+    """Only coordinators answer that have never reached a meta-root, so nothing is known about the cluster."""
+
+
 @dataclass(frozen=True, slots=True)
 class OperationFacts:
     """An unfinished operation that a coordinator has assigned to a store."""
@@ -91,6 +95,7 @@ class CoordinatorFacts:
     address: str
     error: str = ""  # set if it did not answer
     wrong_cluster: WrongCluster | None = None  # set as well if the error is that it serves another cluster
+    awaits_log: bool = False  # it runs, but has no view to show, because it has reached no meta-root
     answer: Any = field(default=None, repr=False, compare=False)  # its own message, with the details for the dashboard
     holder: str = ""  # the lease holder that it knows of
     holder_address: str = ""
@@ -290,6 +295,11 @@ async def collect(
         for coordinator in facts.coordinators:
             if coordinator.wrong_cluster:
                 raise coordinator.wrong_cluster
+        if waiting := next((c.address for c in facts.coordinators if c.awaits_log), None):
+            raise NoMetaRoot(
+                f"the coordinator at {waiting} has reached no meta-root since its start",
+                hint="start a majority of the meta-roots. If that is impossible: nokv root recover --help",
+            )
         hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
@@ -604,24 +614,16 @@ async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *,
 
 async def _ask_coordinator(admin: Admin, address: str, timeout_s: float | None = None) -> _Answer:
     admin = admin.using(timeout_s=timeout_s or admin.timeout_s)
+    awaits_log = False
     try:
-        view = await _view_of(admin, address)
+        status = await admin.coordinator(address).status_message()
+        awaits_log = status.view.catch_up == "bootstrapping"
+        view = await admin.view(address, status)
     except WrongCluster as error:
         return _Answer(CoordinatorFacts(address, error=str(error), wrong_cluster=error), view=None)
     except NoKVError as error:
-        return _Answer(CoordinatorFacts(address, error=str(error)), view=None)
+        return _Answer(CoordinatorFacts(address, error=str(error), awaits_log=awaits_log), view=None)
     return _Answer(coordinator_facts(address, view.status), view)
-
-
-async def _view_of(admin: Admin, address: str) -> ClusterState:
-    """Return a coordinator's view. It is empty if the coordinator has reached no meta-root since its start."""
-    status = await admin.coordinator(address).status_message()
-    try:
-        return await admin.view(address, status)
-    except Unavailable, DeadlineExceeded:
-        if status.view.catch_up != CatchUp.BOOTSTRAPPING.value:
-            raise
-        return ClusterState(address, status, {}, [])
 
 
 def _operation(running: OperationUnderWay) -> OperationFacts:

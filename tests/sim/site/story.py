@@ -36,7 +36,7 @@ from unittest.mock import patch
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
-from nokv.admin.maintenance.facts import gather
+from nokv.admin.maintenance.facts import NoMetaRoot, gather
 from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.move import move_region
 from nokv.admin.maintenance.repair import Goal, repair
@@ -47,7 +47,7 @@ from nokv.admin.promotion.rollout import Target
 from nokv.api.hints import Hint
 from nokv.cluster.keyspace import KeyRange
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
-from nokv.local.advice import RESTORE_SITE, for_site
+from nokv.local.advice import RECOVER_MACHINE, RESTORE_SITE, for_site
 from nokv.local.changes import SiteGoal, change_site
 from nokv.local.cluster import LocalCluster, Machine, Outside
 from nokv.local.promote.goal import MigrationGoal
@@ -182,6 +182,8 @@ class SiteSim(ClusterSim):
         """The ranges of the confirmed recoveries. They promise nothing until a recovery has finished."""
         self.counts: Counter[str] = Counter()
         self.history: list[str] = []
+        self._error_hints: list[Hint] = []
+        """What the last error of the status has suggested, besides starting the machines."""
         self._tried: Counter[str] = Counter()
         self._kills: dict[Life, tuple[Callable[[], None], SimMachine | None]] = {}
         """For each running command, the function that kills it and the machine on which it runs."""
@@ -633,9 +635,11 @@ class SiteSim(ClusterSim):
 
     # -- following the hints ------------------------------------------------------------------------------------------
     async def _status(self) -> Health | None:
-        with suppress(Unavailable):
+        try:
             return judge(await gather(sim_admin(self, self.judge), probe=True))
-        return None
+        except Unavailable as error:
+            self._error_hints = [RECOVER_MACHINE] if isinstance(error, NoMetaRoot) else []
+            return None
 
     async def _follow_hints(self, rounds: float = math.inf) -> None:
         """Do what the status suggests until it is healthy, or has been read `rounds` times.
@@ -648,13 +652,16 @@ class SiteSim(ClusterSim):
             if (rounds := rounds - 1) < 0:
                 return
             problems = ["nothing answers"] if health is None else health["problems"]
-            hints = [] if health is None else for_site(health["next"], health["meta_roots"], health["stores"])
+            if health is None:
+                hints = self._error_hints
+            else:
+                hints = for_site(health["next"], health["meta_roots"], health["stores"])
             self.note("status", problems)
             if self.loop.time() > deadline:
                 raise Violation(f"the hints do not lead to healthy: {problems}, next {hints}")
             # An operator tries the harmless hints first, and does not insist on one that has not helped.
             options = [option for hint in hints if hint in before for option in self._options(hint, health)]
-            if options := self._starts() if health is None else options:
+            if options := (self._starts() or options) if health is None else options:
                 chosen = min(options, key=lambda option: (self._tried[option.name], option.risk))
                 self._tried[chosen.name] += chosen.risk > Risk.NONE
                 outcome = await chosen.run()
@@ -681,7 +688,8 @@ class SiteSim(ClusterSim):
         def option(name: str, risk: Risk, command: Command, on: SimMachine | None = None) -> _Option:
             return _Option(name, risk, partial(self._command, name, command, on=on))
 
-        lost_members = sorted(self.lost & {row["id"] for row in (*health["meta_roots"], *health["stores"])})
+        members = () if health is None else (*health["meta_roots"], *health["stores"])
+        lost_members = sorted(self.lost & {row["id"] for row in members})
         match hint.words:
             case ("cluster", "up", *_):
                 return self._starts()
