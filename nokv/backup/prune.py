@@ -122,6 +122,7 @@ def prune(
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
             surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
+            # No file may have been stored for a long time, so only this machine's clock can tell the present.
             now_ms = int(time.time() * 1000)
             surplus -= _kept_by_followers(storage, catalog, good, surplus, now_ms, file_now_ms=now_ms)
             if surplus:  # Older backups may go only if the newest one can be restored.

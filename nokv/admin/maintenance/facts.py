@@ -73,7 +73,7 @@ CHANGING_MAX = 64
 
 
 class NoMetaRoot(Unavailable):
-    """Only coordinators answer that have never reached a meta-root, so nothing is known about the cluster."""
+    """The coordinators that answer have reached no meta-root yet, so nothing is known about the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
