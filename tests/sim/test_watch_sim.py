@@ -31,6 +31,11 @@ def test_a_seed_in_which_a_request_outlasts_the_position_that_it_names():
     assert run_watch(799432866).operations > 1
 
 
+@pytest.mark.long(ci=True)
+def test_a_seed_in_which_a_child_elects_a_leader_before_the_parent_has_applied_the_split():
+    assert run_watch(799462345).operations > 1
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", WATCH_MUTANTS)
 def test_planted_bugs_are_found(mutant):

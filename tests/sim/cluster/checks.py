@@ -84,6 +84,14 @@ def is_absorbed(source: StorePeer, other: StorePeer) -> bool:
     return is_frozen and is_later
 
 
+def is_splitting(parent: StorePeer, other: StorePeer) -> bool:
+    """Return True if `parent` holds back all requests until it has applied a split that it knows to be committed."""
+    log = parent.raw.state.log
+    is_waiting = parent.requests.unsettled_keys() is None and parent.applied.index < log.committed == log.last_index()
+    is_later = other.region_id != parent.region_id and other.region.epoch.version > parent.region.epoch.version
+    return is_waiting and is_later
+
+
 def newest_commit(view: Any, region: Region) -> int:
     low = encode_key(region.start_key) if region.start_key else None
     high = encode_key(region.end_key) if region.end_key else None
@@ -109,7 +117,8 @@ class ClusterChecks:
     def look(self, *, replicas: bool) -> None:
         leaders = confirmed_leaders(self.stores)
         for (one, left), (other, right) in combinations(leaders, 2):
-            if left.region.overlaps(right.region) and not (is_absorbed(left, right) or is_absorbed(right, left)):
+            gives_way = (is_absorbed(*pair) or is_splitting(*pair) for pair in ((left, right), (right, left)))
+            if left.region.overlaps(right.region) and not any(gives_way):
                 raise Violation(
                     f"{one.name} serves {left.region} in term {left.term}, {other.name} {right.region} in {right.term}"
                 )
