@@ -392,9 +392,9 @@ class MemberNode:
                 return  # This member has become the leader, so `_lead` records its address.
 
         if known is not None and not known.address:  # The record of a removed member has no address.
-            name = f"cluster {node.machine.state.cluster_id}"
-            self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))
-        elif node.leader_id and (not node.peers or self._driver.record.peer_id in node.peers):
+            await self._ask_whether_replaced()
+            return
+        if node.leader_id and (not node.peers or self._driver.record.peer_id in node.peers):
             self._driver.confirm_copy(node.machine.applied_index)
             if self._commit_at_start is None:  # A heartbeat's commit index is capped at the follower's log.
                 for answer in await self._statuses([node.leader_id]):
@@ -572,7 +572,7 @@ class MemberNode:
 
     # -- leading ------------------------------------------------------------------------------------------------------
     async def _lead(self) -> None:
-        """As the leader, record the cluster's id and members, and promote the learners that have caught up."""
+        """As the leader, record the cluster's id and members, and finish the changes of the members."""
         node = self._node
         self._commit_at_start = 0  # A leader has every committed entry, so it has nothing to catch up with.
         self._driver.confirm_copy(node.machine.applied_index)
@@ -580,7 +580,7 @@ class MemberNode:
         mine = state.roots.get(node.node_id)
         if not state.cluster_id or {node_of(peer_id) for peer_id in node.voters} - set(state.roots):
             await self._assign_cluster_id()
-        elif mine is not None and mine.address != self._address:
+        elif mine is not None and mine.address not in ("", self._address):
             await node.append([RootJoined(replace(mine, address=self._address))])
         status = node.raft_status()
         if status is None or self._changing.locked():
@@ -588,6 +588,15 @@ class MemberNode:
         for peer_id in promotable(status.membership.learners, status.progress, status.commit):
             await self._promote(peer_id)
             log.info("meta-root %d has caught up, and votes", node_of(peer_id))
+        await self._finish_removals()
+
+    async def _finish_removals(self) -> None:
+        """Take the members out of the Raft group whose removal an earlier leader has only recorded."""
+        async with self._changing:
+            for node_id in self._node.members:
+                known = self._node.machine.state.roots.get(node_id)
+                if known is not None and not known.address:
+                    await self._remove(known, dry_run=False)
 
     async def _promote(self, peer_id: int) -> None:
         async with self._changing:
@@ -805,7 +814,8 @@ class MemberNode:
             raise Busy(f"meta-root {known.node_id} leads, and hands over to {node_of(chosen)} first")
 
         # 3. Record the removal, and then take the member's peers out of the Raft group.
-        await node.append([RootLeft(known.node_id)])
+        if known.address:
+            await node.append([RootLeft(known.node_id)])
         await self._set_peers(node.peers.difference(current))
         return f"meta-root {known.node_id} was removed; stop it and delete its directory"
 

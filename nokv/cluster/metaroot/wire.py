@@ -248,6 +248,8 @@ def root_peer_from_pb(message: root_pb2.RootPeer) -> RootPeer:
 
 def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
     """Convert the status of a meta-root into the report that a starting member needs."""
+    members = sorted(member.node_id for member in message.members)
+    roots = [root for root in message.roots if root.address or root.node_id not in members]
     return Report(
         message.node_id,
         empty=message.last_index == 0,
@@ -259,8 +261,8 @@ def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
         last_term=message.last_term,
         term=message.term,
         founders={founder.node_id: founder.directory for founder in message.founders},
-        roots={root.node_id: root_peer_from_pb(root) for root in message.roots},
-        members=sorted(member.node_id for member in message.members),
+        roots={root.node_id: root_peer_from_pb(root) for root in roots},
+        members=members,
         matches={member.peer_id: member.match_index for member in message.members if member.peer_id},
         incarnations=dict(message.incarnations),
     )

@@ -118,8 +118,8 @@ class Report:
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
     has no log or, in a directory of release 0.1.0, a log without events. `incarnations` maps directory
     ids to the newest incarnation that it knows of, and has its own while it takes part. `founders` maps the node ids of
-    the cluster's founders to their directory ids. `roots` has the recorded members, including the removed ones, and
-    `members` the node ids of the present ones.
+    the cluster's founders to their directory ids. `roots` has the recorded members, including the removed ones whose
+    votes it no longer counts, and `members` the node ids of the present ones.
     """
 
     node_id: int
@@ -136,6 +136,10 @@ class Report:
     members: Collection[int] = ()
     matches: Mapping[int, int] = field(default_factory=dict)
     incarnations: Mapping[str, int] = field(default_factory=dict)
+
+    def has_removed(self, node_id: int) -> bool:
+        entry = self.roots.get(node_id)
+        return entry is not None and not entry.address
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -225,17 +225,19 @@ class MembershipDriver:
             log.warning("%s %d cannot record the incarnations of the members: %s", self._noun, self._node_id, error)
 
     # -- rejoining ----------------------------------------------------------------------------------------------------
-    def was_replaced(self, reports: Iterable[Report], hint: str = "") -> bool:
+    def was_replaced(self, reports: Sequence[Report], hint: str = "") -> bool:
         """Return True if the others know this member under a newer peer id, so that it must rejoin.
 
         Raises MemberRefused, with `hint`, if they have removed it. A leader sends nothing to a peer that is no longer
         in the group, so a member that hears from no leader has to ask.
         """
+        # A member that has not applied the removal yet needs this one's vote if the leader fails.
+        unaware = {report.node_id for report in reports if not report.empty and not report.has_removed(self._node_id)}
         for report in reports:
             entry = report.roots.get(self._node_id)
             if entry is None:
                 continue
-            if not entry.address and report.knows_leader:
+            if not entry.address and report.knows_leader and unaware.isdisjoint(report.members):
                 message = f"{self._noun} {self._node_id} was removed from cluster {report.cluster_id}"
                 raise MemberRefused(message, hint=hint)
             if entry.address and entry.peer_id > self.record.peer_id:

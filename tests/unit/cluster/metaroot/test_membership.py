@@ -21,6 +21,7 @@ from nokv.cluster.metaroot.events import (
     HandoffClosed,
     HandoffConfirmed,
     LeaseGranted,
+    RootLeft,
     RootPeer,
     StoreJoined,
     StoreStarted,
@@ -366,6 +367,21 @@ async def test_the_last_member_leads_after_a_power_loss_that_follows_a_removal(t
     finally:
         await client.close()
         await roots.close()
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("removes_leader", [False, True])
+async def test_a_removal_that_was_only_recorded_is_finished(tmp_path: Path, removes_leader: bool) -> None:
+    """This is what a leader leaves behind if it fails between the two steps of a removal."""
+    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+        await eventually(lambda: all_vote(roots) and roots.named(), "three members")
+        leader = await roots.leader()
+        removed = leader if removes_leader else leader % 3 + 1
+        await roots.servers[leader].node.append([RootLeft(removed)])
+        await roots.servers[removed].refused.wait()
+        for node_id in {1, 2, 3} - {removed}:
+            node = roots.servers[node_id].node
+            assert removed not in node.members and not node.machine.state.roots[removed].address
 
 
 async def test_one_grows_to_three_and_shrinks_again(tmp_path: Path) -> None:
