@@ -120,6 +120,16 @@ def test_the_status_sees_a_coordinator_that_has_started_after_the_loss_of_all_me
 
 
 @pytest.mark.long(ci=True)
+def test_a_removed_meta_root_votes_until_the_others_have_applied_its_removal() -> None:
+    check(799462554)
+
+
+@pytest.mark.long(ci=True)
+def test_a_promotion_is_resumed_after_the_check_of_another_has_held_its_address() -> None:
+    check(799462345)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

@@ -250,6 +250,7 @@ class StoreProcess(Process):
         self.node: StoreNode | None = None
         self.crash_mode: CrashMode = "process"
         self.may_be_fenced = False
+        self.is_expected_end: Callable[[BaseException], bool] = lambda _error: False
         self.dead_nodes: list[StoreNode] = []
         self.cpu_clock: Callable[[], int] = lambda: 0
 
@@ -314,7 +315,8 @@ class StoreProcess(Process):
 
     def _on_fatal(self, life: Life, error: BaseException) -> None:
         """End the process after a fatal error. This is reported as a problem unless a fault explains it."""
-        if self.may_be_fenced and isinstance(error, MemberRefused):  # The store has just logged this as an error.
+        is_fenced = self.may_be_fenced and isinstance(error, MemberRefused)
+        if is_fenced or self.is_expected_end(error):  # The store has just logged this as an error.
             self.loop.problems[:] = [problem for problem in self.loop.problems if not problem.startswith(str(error))]
         elif not (self.disk.crashed or self.files.struck):
             self.loop.problems.append(f"{life.name} stops itself: {type(error).__name__}: {error}")

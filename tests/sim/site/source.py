@@ -26,6 +26,7 @@ from nokv.local.supervisor import Supervisor
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StoreProcess
+from tests.sim.cluster.world import OPERATOR
 from tests.sim.control.host import Life
 from tests.sim.site.machines import HEARTBEAT_S, LOOK_S, TICK_S, Server
 from tests.sim.site.steps import CURRENT, changing
@@ -102,7 +103,13 @@ class SimHost:
             self.store = StoreProcess(
                 *common, network=sim.network, speakers=sim.speakers, config=config, coordinators=[]
             )
+            self.store.is_expected_end = self._is_address_probed
         self.files = _Disk(self.store)
+
+    def _is_address_probed(self, error: BaseException) -> bool:
+        """Return True if the store cannot listen because a second promotion is checking that its address is reached."""
+        holder = self._sim.rpc.servers.get(ADDRESS)
+        return "cannot listen" in str(error) and holder is not None and holder.life.node_id == OPERATOR
 
     @property
     def executor(self) -> StepExecutor:
