@@ -146,6 +146,7 @@ class EventPublisher:
                 try:
                     await self._control.publish(planned)
                 except PreconditionFailed:  # The plan that is in the way may be abandoned, or may be just ending.
+                    needed = True  # A refused change must not go ahead without an answer.
                     for one in (change.target, change.source) if isinstance(change, MergePlan) else (region,):
                         await self._take_back_plans(one.region_id)
                     await self._control.publish(planned)

@@ -392,6 +392,26 @@ async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
         assert f"Admin/AddPeer(region_id=1, peer=(peer_id={peer_id}, " in caplog.text
 
 
+@pytest.mark.long(ci=True)
+async def test_a_refused_plan_stays_refused_if_the_coordinator_then_fails(cluster: NodeCluster, monkeypatch) -> None:
+    seed(cluster.directory / "store-1", {b"k": b"v"})
+    for store_id in (1, 2):
+        await cluster.start(store_id)
+    await cluster.leads(1)
+    node, control = cluster.nodes[1], cluster.control
+    await node.wait_until(lambda: 1 in control.state.regions, 30, "the truth lacks the region")
+
+    async def refuse_once(event):
+        control._check()
+        control.down = True
+        raise PreconditionFailed("store 2 is leaving: it takes no new peers")
+
+    monkeypatch.setattr(control, "publish", refuse_once)
+    region = node.regions()[0]
+    with pytest.raises(Unavailable, match="not published"):
+        await node.operations.publisher.publish_planned(plan_addition(region, Peer(201, 2)), region, needed=False)
+
+
 async def test_a_store_tells_when_promoted_values_expire(cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     workdir, late = cluster.directory / "store-1", 1 << 45
     with nokv.open(workdir) as db, db.write_batch() as batch:
