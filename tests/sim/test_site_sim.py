@@ -130,6 +130,11 @@ def test_a_promotion_is_resumed_after_the_check_of_another_has_held_its_address(
 
 
 @pytest.mark.long(ci=True)
+def test_the_check_of_a_resumed_promotion_refuses_the_calls_that_are_meant_for_its_store() -> None:
+    check(900417)
+
+
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", SITE_MUTANTS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     episode, violation = FOUND[mutant]

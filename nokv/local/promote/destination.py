@@ -17,7 +17,7 @@ from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
 from nokv.local.promote.ports import Destination, Host
-from nokv.pb import admin_pb2, admin_pb2_grpc
+from nokv.pb import admin_pb2
 from nokv.rpc.transport import bind
 
 __all__ = ["check_stores", "check_unused", "choose_stores"]
@@ -93,12 +93,17 @@ async def check_stores(
     that store's certificate, and the others call it at `advertised`.
     """
 
-    class StandIn(admin_pb2_grpc.AdminServicer):
-        async def ExecutionStatus(self, request: Any, context: Any) -> admin_pb2.ExecutionStatusResponse:
-            return admin_pb2.ExecutionStatusResponse(store_id=store_id)
+    async def execution_status(_request: Any, _context: Any) -> admin_pb2.ExecutionStatusResponse:
+        return admin_pb2.ExecutionStatusResponse(store_id=store_id)
 
     server = host.new_server()
-    admin_pb2_grpc.add_AdminServicer_to_server(StandIn(), server)
+    server.add_method(
+        "/nokv.v1.Admin/ExecutionStatus",
+        execution_status,
+        response_streaming=False,
+        deserialize=admin_pb2.ExecutionStatusRequest.FromString,
+        serialize=admin_pb2.ExecutionStatusResponse.SerializeToString,
+    )
     try:
         bind(server, address, admin.tls)
         await server.start()
