@@ -307,6 +307,12 @@ def _judge_meta_roots(facts: Facts) -> Iterator[Finding]:
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
     spare = _spare(len(voting), sum(root in silent or root in non_voting for root in voting))
     stops = "scans, snapshots and changes of the cluster"
+    # A member that is being removed is no longer listed, but it votes until the others can do without it.
+    leaving = {voter for root in roots if root.knows_leader for voter in root.voters} - {one.node_id for one in roots}
+    if spare < 0 and leaving:
+        text = f"{' and '.join(causes)}: the removal of meta-root {min(leaving)} waits, because its vote is needed"
+        yield Finding(Severity.WEAKENS, text, [*starts, NEW_META_ROOT], is_cause=True)
+        return
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
         yield Finding(Severity.STOPS, text, [*starts, *details, *_root_recoveries(facts, voting)], is_cause=True)

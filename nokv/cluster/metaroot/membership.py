@@ -198,7 +198,7 @@ class MemberNode:
                 uninformed = self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time())
                 reports = await self._ask(uninformed)
                 if self._driver.takes_part and any(map(self._has_successor_in, reports)):
-                    self._abandon_identity("the cluster has been recovered without it, or has replaced it")
+                    self._yield_to_successor("the cluster has been recovered without it, or has replaced it")
                     self._wakeup.set()
             except NoKVError as error:  # for example, no address of these members is known yet
                 log.debug("the announcement has to wait: %s", error)
@@ -246,6 +246,15 @@ class MemberNode:
         else:
             self._abandon_identity(str(error))
         self._wakeup.set()
+
+    def _yield_to_successor(self, reason: str) -> None:
+        """Rejoin under the newer peer id that the others expect. A removed member leaves that id to a new machine."""
+        state = self._node.machine.state
+        known = state.roots.get(self._node.node_id)
+        if known is not None and not known.address and known.peer_id >= self._driver.record.peer_id:
+            self._refuse(MemberRefused(f"meta-root {known.node_id} was removed from cluster {state.cluster_id}"))
+        else:
+            self._abandon_identity(reason)
 
     def _abandon_identity(self, reason: str) -> None:
         """Give up the peer id, because this directory can no longer keep the promises that were made under it."""
@@ -434,7 +443,7 @@ class MemberNode:
         reports = await self._ask(self._known_nodes())
         try:
             if self._driver.was_replaced(reports):
-                self._abandon_identity("another directory has taken its place")
+                self._yield_to_successor("another directory has taken its place")
         except MemberRefused as error:
             self._refuse(error)
 
@@ -591,7 +600,7 @@ class MemberNode:
         await self._finish_removals()
 
     async def _finish_removals(self) -> None:
-        """Take the members out of the Raft group whose removal an earlier leader has only recorded."""
+        """Finish each removal that was recorded but has not changed the Raft group yet."""
         async with self._changing:
             for node_id in self._node.members:
                 known = self._node.machine.state.roots.get(node_id)
@@ -739,7 +748,7 @@ class MemberNode:
         in_group = {node_of(peer_id) for peer_id in node.peers}
         async with self._changing:
             if action == "remove":
-                if known is None or not is_member:
+                if known is None or not (is_member or node_id in in_group):
                     raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member list")
                 return await self._remove(known, dry_run=dry_run)
 
@@ -748,6 +757,9 @@ class MemberNode:
                 raise UsageError(f"{action} {node_id}: add, replace or remove a meta-root by its id")
             if action == "add" and is_member and node_id in in_group:
                 raise PreconditionFailed(f"meta-root {node_id} is a member already", hint="nokv root member replace")
+            if known is not None and not is_member and node_id in in_group:
+                hint = f"finish that first: nokv root member remove {node_id}"
+                raise PreconditionFailed(f"meta-root {node_id} is still being removed", hint=hint)
             if action == "replace" and not is_member:
                 raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member add")
             address = address or (known.address if known is not None else "")
@@ -787,7 +799,8 @@ class MemberNode:
     async def _remove(self, known: RootPeer, *, dry_run: bool) -> str:
         """Remove a member, unless the others would have no live majority. The leader hands over first."""
         node, status = self._node, self._node.raft_status()
-        assert status is not None
+        if status is None:
+            raise node.not_leader()
 
         # 1. The remaining voters must have a live majority.
         heard = await self._live_peers()

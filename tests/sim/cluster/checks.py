@@ -89,7 +89,7 @@ def is_splitting(parent: StorePeer, other: StorePeer) -> bool:
     log = parent.raw.state.log
     is_waiting = parent.requests.unsettled_keys() is None and parent.applied.index < log.committed == log.last_index()
     is_later = other.region_id != parent.region_id and other.region.epoch.version > parent.region.epoch.version
-    return is_waiting and is_later
+    return is_waiting and is_later and parent.applier.frozen is None
 
 
 def newest_commit(view: Any, region: Region) -> int:

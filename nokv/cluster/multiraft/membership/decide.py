@@ -118,8 +118,8 @@ class Report:
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
     has no log or, in a directory of release 0.1.0, a log without events. `incarnations` maps directory
     ids to the newest incarnation that it knows of, and has its own while it takes part. `founders` maps the node ids of
-    the cluster's founders to their directory ids. `roots` has the recorded members, including the removed ones whose
-    votes it no longer counts, and `members` the node ids of the present ones.
+    the cluster's founders to their directory ids. `roots` has the recorded members. A removed one is listed only after
+    it has left the Raft group. `members` has the node ids of the present ones.
     """
 
     node_id: int

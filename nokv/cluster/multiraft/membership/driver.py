@@ -228,8 +228,8 @@ class MembershipDriver:
     def was_replaced(self, reports: Sequence[Report], hint: str = "") -> bool:
         """Return True if the others know this member under a newer peer id, so that it must rejoin.
 
-        Raises MemberRefused, with `hint`, if they have removed it. A leader sends nothing to a peer that is no longer
-        in the group, so a member that hears from no leader has to ask.
+        Raises MemberRefused, with `hint`, if they have removed it and every member that answers has applied that. A
+        leader sends nothing to a peer that is no longer in the group, so a member that hears from no leader has to ask.
         """
         # A member that has not applied the removal yet needs this one's vote if the leader fails.
         unaware = {report.node_id for report in reports if not report.empty and not report.has_removed(self._node_id)}

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.maintenance.facts import Facts, RootFacts
+from nokv.admin.maintenance.health import judge as judge_health
 from nokv.cluster.metaroot.audit import audit
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.directory import read_stopped
@@ -382,6 +384,45 @@ async def test_a_removal_that_was_only_recorded_is_finished(tmp_path: Path, remo
         for node_id in {1, 2, 3} - {removed}:
             node = roots.servers[node_id].node
             assert removed not in node.members and not node.machine.state.roots[removed].address
+
+
+@pytest.mark.long(ci=True)
+async def test_a_removed_member_leaves_the_invitation_to_its_successor(tmp_path: Path) -> None:
+    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+        await eventually(lambda: all_vote(roots) and roots.named(), "three members")
+        leader, client, (address,) = await roots.leader(), roots.client(), free_addresses(1)
+        removed = leader % 3 + 1
+        await client.change_member("remove", removed)
+        await client.change_member("add", removed, address)
+        await roots.servers[removed].refused.wait()
+        assert (await client.snapshot()).roots[removed].address == address
+        await client.close()
+
+
+@pytest.mark.long(ci=True)
+async def test_a_removal_waits_while_the_vote_of_its_member_is_needed(tmp_path: Path) -> None:
+    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+        await eventually(lambda: all_vote(roots) and roots.named(), "three members")
+        leader, client = await roots.leader(), roots.client()
+        removed, dead = sorted({1, 2, 3} - {leader})
+        await roots.stop(dead)
+        node = roots.servers[leader].node
+        await eventually(lambda: not node.raft_status().progress[dead].recent_active, "the leader misses it")
+        await node.append([RootLeft(removed)])
+        with pytest.raises(PreconditionFailed, match=f"{dead} did not answer"):
+            await client.change_member("remove", removed)
+        with pytest.raises(PreconditionFailed, match="still being removed"):
+            await client.change_member("add", removed, roots.peers[removed])
+
+        facts = Facts(0, meta_roots=[RootFacts(leader, "a:1"), RootFacts(dead, "b:1", error="refused")])
+        facts.meta_roots[0].update(await client.status(roots.peers[leader]))
+        health = judge_health(facts)
+        assert any(f"removal of meta-root {removed} waits" in problem for problem in health["problems"])
+        assert not any("root recover" in hint and "--help" not in hint for hint in health["next"])
+
+        await roots.start(dead)
+        await roots.servers[removed].refused.wait()
+        await client.close()
 
 
 async def test_one_grows_to_three_and_shrinks_again(tmp_path: Path) -> None:
