@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from nokv.cluster.metaroot.events import RootLeft
 from tests.sim.seeds import first_found, run_seed
 from tests.sim.site.mutants import SITE_MUTANTS
 from tests.sim.site.steps import Interrupt
@@ -132,6 +135,33 @@ def test_a_promotion_is_resumed_after_the_check_of_another_has_held_its_address(
 @pytest.mark.long(ci=True)
 def test_the_check_of_a_resumed_promotion_refuses_the_calls_that_are_meant_for_its_store() -> None:
     check(900417)
+
+
+class WaitingRemoval(SiteSim):
+    """The removal of a meta-root is recorded while another one is down, as if its leader had failed just then."""
+
+    async def _story(self) -> None:
+        await self._begin()
+
+        def root_of(number):
+            return self.machines[number].root.server.node
+
+        (leader,) = [number for number in (1, 2, 3) if root_of(number).leads]
+        leaving, down = (self.machines[number] for number in sorted({1, 2, 3} - {leader}))
+        await down.stop([down.root.name])
+        await asyncio.sleep(10)  # In this virtual time, the leader misses it.
+        await self.machines[leader].root.life.spawn(root_of(leader).append([RootLeft(leaving.number)]))
+        await asyncio.sleep(3)
+        assert any(f"removal of meta-root {leaving.number} waits" in one for one in (await self._status())["problems"])
+
+        await down.start([down.root.name])
+        await asyncio.sleep(10)
+        assert leaving.number not in root_of(leader).members
+
+
+@pytest.mark.long(ci=True)
+def test_the_status_of_a_site_names_a_removal_that_waits_for_a_majority() -> None:
+    WaitingRemoval(EPISODES.index("stop")).run()
 
 
 @pytest.mark.long(ci=True)

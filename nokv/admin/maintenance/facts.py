@@ -50,6 +50,7 @@ __all__ = [
     "expiring_clients",
     "gather",
     "lease_reporter",
+    "leaving_roots",
     "root_status",
     "roots_out_of_reach",
     "store_facts",
@@ -129,6 +130,7 @@ class RootFacts:
     has_log: bool = True  # False if it has answered that it has none
     term: int = 0
     voters: frozenset[int] = frozenset()  # the node ids of the voters, as far as it knows
+    leaving: frozenset[int] = frozenset()  # those of the voters whose removal its log has recorded
 
     def update(self, answer: RootStatusResponse) -> None:
         self.answer = answer
@@ -139,6 +141,7 @@ class RootFacts:
         self.has_log = answer.last_term > 0
         self.term = answer.term
         self.voters = frozenset(member.node_id for member in answer.members if member.voter)
+        self.leaving = self.voters & {root.node_id for root in answer.roots if not root.address}
 
 
 @dataclass(slots=True)
@@ -525,6 +528,11 @@ def voting_roots(roots: list[RootFacts]) -> list[RootFacts]:
     return [root for root in roots if root.node_id in voters]
 
 
+def leaving_roots(roots: list[RootFacts]) -> set[int]:
+    """Return the ids of the meta-roots that are no longer listed, but vote until the others can do without them."""
+    return {node_id for root in roots if root.knows_leader and not root.is_invited for node_id in root.leaving}
+
+
 def roots_out_of_reach(facts: Facts) -> bool:
     """Return True if the meta-roots seem to be on a network that is unreachable from here.
 
@@ -539,7 +547,8 @@ def roots_out_of_reach(facts: Facts) -> bool:
     down = [store for store in facts.stores.values() if store.error and not store.sends_heartbeats]
     if any(host_of(store.address) in silent for store in down):
         return False
-    return 2 * len(silent) >= len(voting) and any(c.degraded == "healthy" for c in facts.coordinators)
+    voters = len(voting) + len(leaving_roots(facts.meta_roots))
+    return 2 * len(silent) >= voters and any(c.degraded == "healthy" for c in facts.coordinators)
 
 
 def _hosted(stores: list[StoreFacts]) -> list[Region]:

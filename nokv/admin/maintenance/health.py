@@ -27,6 +27,7 @@ from nokv.admin.maintenance.facts import (
     StoreFacts,
     expiring_clients,
     lease_reporter,
+    leaving_roots,
     voting_roots,
 )
 from nokv.api.hints import NO_TARGET, Hint, Needs, Target, aimed
@@ -307,9 +308,7 @@ def _judge_meta_roots(facts: Facts) -> Iterator[Finding]:
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
     spare = _spare(len(voting), sum(root in silent or root in non_voting for root in voting))
     stops = "scans, snapshots and changes of the cluster"
-    # A member that is being removed is no longer listed, but it votes until the others can do without it.
-    leaving = {voter for root in roots if root.knows_leader for voter in root.voters} - {one.node_id for one in roots}
-    if spare < 0 and leaving:
+    if spare < 0 and (leaving := leaving_roots(roots)):
         text = f"{' and '.join(causes)}: the removal of meta-root {min(leaving)} waits, because its vote is needed"
         yield Finding(Severity.WEAKENS, text, [*starts, NEW_META_ROOT], is_cause=True)
         return

@@ -742,11 +742,11 @@ class MemberNode:
         await node.barrier()
         if not await self._ensure_cluster_id():
             raise PreconditionFailed("the members cannot change before the cluster has an id", hint=_NO_ID_HINT)
-        state = node.machine.state
-        known = state.roots.get(node_id)
-        is_member = known is not None and bool(known.address)
-        in_group = {node_of(peer_id) for peer_id in node.peers}
         async with self._changing:
+            state = node.machine.state
+            known = state.roots.get(node_id)
+            is_member = known is not None and bool(known.address)
+            in_group = {node_of(peer_id) for peer_id in node.peers}
             if action == "remove":
                 if known is None or not (is_member or node_id in in_group):
                     raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member list")

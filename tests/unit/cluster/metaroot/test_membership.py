@@ -388,11 +388,13 @@ async def test_a_removal_that_was_only_recorded_is_finished(tmp_path: Path, remo
 
 @pytest.mark.long(ci=True)
 async def test_a_removed_member_leaves_the_invitation_to_its_successor(tmp_path: Path) -> None:
-    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+    async with Roots(tmp_path, 3, tick_interval_s=0.1) as roots, asyncio.timeout(60):
         await eventually(lambda: all_vote(roots) and roots.named(), "three members")
         leader, client, (address,) = await roots.leader(), roots.client(), free_addresses(1)
         removed = leader % 3 + 1
         await client.change_member("remove", removed)
+        old_node = roots.servers[removed].node
+        await eventually(lambda: not old_node.machine.state.roots[removed].address, "it knows of its removal")
         await client.change_member("add", removed, address)
         await roots.servers[removed].refused.wait()
         assert (await client.snapshot()).roots[removed].address == address
@@ -401,7 +403,7 @@ async def test_a_removed_member_leaves_the_invitation_to_its_successor(tmp_path:
 
 @pytest.mark.long(ci=True)
 async def test_a_removal_waits_while_the_vote_of_its_member_is_needed(tmp_path: Path) -> None:
-    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+    async with Roots(tmp_path, 3, tick_interval_s=0.2) as roots, asyncio.timeout(60):
         await eventually(lambda: all_vote(roots) and roots.named(), "three members")
         leader, client = await roots.leader(), roots.client()
         removed, dead = sorted({1, 2, 3} - {leader})
