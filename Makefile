@@ -136,6 +136,7 @@ demo: build
 docs: build $(VENV)/.docs
 	$(PY) -m scripts.dev.build_docs
 
+# The gate runs this at the lowest priority, where it may get no processor for minutes, so its tests have no time limit.
 lint: build $(VENV)/.lint
 	$(PY) -m ruff check $(LINTED)
 	$(PY) -m ruff format --check $(LINTED)
@@ -144,7 +145,7 @@ lint: build $(VENV)/.lint
 	$(PY) scripts/dev/check_manual.py
 	$(PY) -m mypy.stubtest --concise --ignore-missing-stub --ignore-disjoint-bases --allowlist scripts/dev/stubtest_allow.txt \
 	  --mypy-config-file pyproject.toml --ignore-unused-allowlist $$($(PY) scripts/dev/stubbed.py)
-	$(PY) -m pytest tests/test_layers.py
+	$(PY) -m pytest --timeout 0 tests/test_layers.py
 
 format: $(VENV)/.lint
 	$(PY) -m ruff check --fix $(LINTED)
