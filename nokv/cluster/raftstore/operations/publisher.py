@@ -137,7 +137,7 @@ class EventPublisher:
         `needed`. The plan is sent after the events that are already queued, because the meta-root refuses a plan for a
         region that it does not know yet.
         """
-        diagnostics = self._runtime.diagnostics
+        diagnostics, was_refused = self._runtime.diagnostics, False
         try:
             planned = replace(change.planned(region), reason=reason)
             late = "earlier events were not published"
@@ -146,7 +146,7 @@ class EventPublisher:
                 try:
                     await self._control.publish(planned)
                 except PreconditionFailed:  # The plan that is in the way may be abandoned, or may be just ending.
-                    needed = True  # A refused change must not go ahead without an answer.
+                    was_refused = True
                     for one in (change.target, change.source) if isinstance(change, MergePlan) else (region,):
                         await self._take_back_plans(one.region_id)
                     await self._control.publish(planned)
@@ -155,6 +155,8 @@ class EventPublisher:
             diagnostics.transition(change.transition_id, publish=PublishState.BLOCKED, detail=detail, attempts=1)
             if needed:
                 raise Unavailable(detail, hint="try again when a coordinator answers") from error
+            if was_refused:  # It must not go ahead. The change that was in its way may have outdated the plan.
+                raise Busy(detail) from error
         except NoKVError as error:
             diagnostics.transition(
                 change.transition_id, outcome=TopologyOutcome.REJECTED, publish=PublishState.BLOCKED, detail=str(error)

@@ -408,7 +408,7 @@ async def test_a_refused_plan_stays_refused_if_the_coordinator_then_fails(cluste
 
     monkeypatch.setattr(control, "publish", refuse_once)
     region = node.regions()[0]
-    with pytest.raises(Unavailable, match="not published"):
+    with pytest.raises(Busy, match="not published"):
         await node.operations.publisher.publish_planned(plan_addition(region, Peer(201, 2)), region, needed=False)
 
 
