@@ -11,7 +11,6 @@ import gc
 import os
 import pickle
 import sys
-import tempfile
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -209,5 +208,4 @@ def main(state: str, directory: str) -> None:
 
 if __name__ == "__main__":
     faulthandler.enable()
-    with tempfile.TemporaryDirectory() as place:
-        main(sys.argv[1], place)
+    main(*sys.argv[1:])  # The caller removes the directory, because a database that is left open may still write to it.

@@ -35,15 +35,14 @@ STATES = [
 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("state", STATES)
-def test_every_operation_ends_in_an_answer_or_a_typed_error(state: str) -> None:
+def test_every_operation_ends_in_an_answer_or_a_typed_error(state: str, tmp_path: Path) -> None:
     program = Path(__file__).with_name("lifetime_cells.py")
     environment = {
         **(without_leaks() if state in ("dropped", "exit") else os.environ),
         "PYTHONPATH": os.pathsep.join(p for p in sys.path if p),
     }
-    done = subprocess.run(
-        [sys.executable, str(program), state], capture_output=True, text=True, timeout=120, env=environment, check=False
-    )
+    words = [sys.executable, str(program), state, str(tmp_path)]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=120, env=environment, check=False)
     assert done.returncode == 0, f"{state}: {done.returncode}\n{done.stdout[-500:]}\n{done.stderr[-3000:]}"
     assert [line.split(": ")[0] for line in done.stdout.splitlines()] == list(CELLS)
 
