@@ -458,6 +458,19 @@ def _calls(path: str) -> Iterator[tuple[str, ast.Call]]:
             yield ast.unparse(node.func), node
 
 
+def test_every_thread_is_shielded_from_interrupts() -> None:
+    paths = [path.relative_to(ROOT).as_posix() for path in _sources() if "Thread(" in path.read_text()]
+    _report(
+        [
+            f"{path}:{call.lineno}: use nokv.env.signals.ShieldedThread"
+            for path in paths
+            if path.endswith(".py")
+            for name, call in _calls(path)
+            if name in ("Thread", "threading.Thread")
+        ]
+    )
+
+
 def test_procedures_have_no_sleep_clock_thread_or_connection_of_their_own() -> None:
     """Otherwise the simulator could not run them. A file has procedures if one of its coroutines takes an `Admin`."""
     takes_admin = re.compile(r"async def \w+\([^)]*\badmin: Admin\b|self\._?admin\b")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -14,6 +13,7 @@ from typing import Protocol
 
 from nokv.env.clock import SystemClock
 from nokv.env.ports import Clock
+from nokv.env.signals import ShieldedThread
 
 __all__ = ["Ports", "has_ended", "in_background", "in_parallel", "result_of"]
 
@@ -34,7 +34,7 @@ def in_background[T](work: Callable[[], T]) -> Future[T]:
         except BaseException as error:  # the future raises it
             future.set_exception(error)
 
-    threading.Thread(target=run, name="nokv-backup", daemon=True).start()
+    ShieldedThread(target=run, name="nokv-backup", daemon=True).start()
     return future
 
 

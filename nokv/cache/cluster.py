@@ -16,6 +16,7 @@ import nokv
 from nokv.cache.settings import Settings
 from nokv.cache.store import REFRESH_S, UNOPENED, Store
 from nokv.env.hosts import threads_are_safe
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["ClusterStore"]
@@ -75,7 +76,7 @@ class ClusterStore(Store):
         if not self._noting and threads_are_safe():
             with self.mutex, contextlib.suppress(RuntimeError):  # Python is shutting down, or has no threads left
                 if not self._noting and not self.closed:
-                    threading.Thread(target=self._note, name="nokv-cache-reads", daemon=True).start()
+                    ShieldedThread(target=self._note, name="nokv-cache-reads", daemon=True).start()
                     self._noting = True
         return self._noting
 

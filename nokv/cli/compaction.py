@@ -13,6 +13,7 @@ from nokv.cli.target import Target, current_admin
 from nokv.cli.usage import estimate, estimate_selected
 from nokv.engine.db import DB
 from nokv.engine.server_api import compact_reporting
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["compact_with_progress"]
@@ -36,7 +37,7 @@ def compact_with_progress(target: Target, selection: Selection, bounds: dict[str
         follower = None
         if line.shown:
             with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
-                follower = threading.Thread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
+                follower = ShieldedThread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
                 follower.start()
         try:
             db.compact(**bounds)

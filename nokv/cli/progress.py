@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Self
 
 from nokv.cli.layout import columns, cut
 from nokv.cli.output import counted, harmless, note, size_text
+from nokv.env.signals import ShieldedThread
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
@@ -74,7 +75,7 @@ class ProgressLine:
         self._stage: Stage | None = None
         self._drawing = threading.Lock()
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._redraw, name="nokv-progress", daemon=True)
+        self._thread = ShieldedThread(target=self._redraw, name="nokv-progress", daemon=True)
 
     def update(self, label: str, done: int = 0, total: int = 0, unit: str = "bytes", *, rows: int = 0) -> None:
         """Record the progress. Another label or unit begins a new stage, with a new estimate of the time left."""

@@ -12,6 +12,7 @@ from typing import Any
 from nokv.client.forks import register
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.locks import interrupt_safe
+from nokv.env.signals import ShieldedThread
 from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]
@@ -40,7 +41,7 @@ class LoopThread:
         # Callers compute their deadlines with `time.monotonic`, so the loop must use that clock too. The loop of the
         # program's policy might not: on macOS, uvloop's clock is ahead by the time that the machine has slept.
         self._loop = asyncio.SelectorEventLoop()
-        self._thread = threading.Thread(target=self._main, name=name, daemon=True)
+        self._thread = ShieldedThread(target=self._main, name=name, daemon=True)
         self._thread.start()
         self.ident = self._thread.ident
         register(self)

@@ -65,7 +65,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.transaction import Transaction
 from nokv.engine.tree.versions import FAMILY_NAME_BYTES_MAX, FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
-from nokv.env.executor import Undisturbed
+from nokv.env.executor import Undisturbed, call_on_new_thread
 from nokv.env.exit import after_atexit
 from nokv.env.files import absolute
 from nokv.env.locks import interrupt_safe
@@ -198,7 +198,6 @@ class DB(Core, DirectoryMapping):
         self._now_ms = clock.time_ms
 
         # The state of `close`. It first sets `_state`, which refuses new calls, and then runs `_finish_close`.
-        self._closer = Undisturbed("nokv-close") if has_threads else None  # the thread that runs `_finish_close`
         self._close_mutex = interrupt_safe(threading.RLock())  # held during `_finish_close`
         self._closed_synced = False  # True once a close has made all writes durable
         self._close_finished = False  # True once a close has released the directory's lock
@@ -873,13 +872,12 @@ class DB(Core, DirectoryMapping):
             self._ready = False
 
         # No write can begin any more. Do the remaining work where Ctrl-C cannot interrupt it.
-        if self._closer is None:  # there are no threads
+        if self._access.calls is None:  # there are no threads
             self._finish_close()
         elif self._close_is_quick():
             finish_first(self._finish_close)
         else:
-            self._closer.call(self._finish_close, finish=False)
-            self._closer.close()
+            call_on_new_thread("nokv-close", self._finish_close)
 
     def _close_is_quick(self) -> bool:
         """Return True if a close has nothing to write or wait for, so that it needs no separate thread."""
@@ -942,7 +940,6 @@ class DB(Core, DirectoryMapping):
             self._stop_threads()
             # From now on, `undisturbed` and `close` do their work on the calling thread.
             access.calls = None
-            self._closer = None
             with access.flush, access.compaction:
                 self._on_flush.clear()
                 background.exit(self)
@@ -952,7 +949,6 @@ class DB(Core, DirectoryMapping):
         self._access.forked()
         self._parts.forked()
         self._ready = False
-        self._closer = None
         # The child must not keep the directory locked after the parent's close. Not every kind of lock needs this.
         abandon = getattr(self._lock, "abandon", None)
         if abandon is not None:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from nokv.api.changes import Change
 from nokv.engine.watch import WAIT_S, LogCursor, LogRecord, Source, Watcher
+from nokv.env.signals import ShieldedThread
 from nokv.errors import FellBehind, NoKVError
 
 __all__ = ["Subscription", "WatchHub"]
@@ -101,7 +102,7 @@ class WatchHub:
         with self._lock:
             if self._reader is None:
                 reader = _Reader(source, cursor.at_the_end(source))
-                threading.Thread(target=self._run, args=(reader,), name="nokv-watch", daemon=True).start()
+                ShieldedThread(target=self._run, args=(reader,), name="nokv-watch", daemon=True).start()
                 self._reader = reader
             else:
                 source.close()  # the reader's own source keeps the log already

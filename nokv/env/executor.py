@@ -16,9 +16,10 @@ from functools import partial
 
 from nokv._ext.threads import gilhandoff
 from nokv.env.locks import collector_paused, interrupt_safe
+from nokv.env.signals import ShieldedThread, finish_first
 from nokv.errors import Closed
 
-__all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed"]
+__all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed", "call_on_new_thread"]
 
 
 # A signal that arrives just before a wait does not interrupt it. So waits are repeated at this interval.
@@ -26,10 +27,10 @@ NOTICE_S = 0.2
 
 
 class DaemonThread:
-    """One daemon thread that is started on first use, and again if a start failed or was interrupted.
+    """One daemon thread that is started on first use, and again if a start failed.
 
-    `run` receives a function that returns whether its thread is still the current one. The thread of an interrupted
-    start may begin later, beside its successor, and must then exit at once."""
+    `run` receives a function that returns whether its thread is still the current one. A start may leave a thread
+    behind if it fails halfway, or if a signal handler makes another start inside it. That thread must exit at once."""
 
     def __init__(self, name: str, run: Callable[[Callable[[], bool]], None]) -> None:
         self._name = name
@@ -44,12 +45,16 @@ class DaemonThread:
             return
         token = self._token = object()
         in_charge = partial(self._is_in_charge, token)
-        thread = threading.Thread(target=self._run, args=(in_charge,), name=self._name, daemon=True)
+        thread = ShieldedThread(target=self._run, args=(in_charge,), name=self._name, daemon=True)
+
+        def start() -> None:
+            thread.start()
+            self._thread = thread
+
         # A finalizer on the new thread must not run before `is_current` knows that thread. It could wait for a lock
         # of the caller, who waits for the thread to start.
         with collector_paused:
-            thread.start()
-            self._thread = thread
+            finish_first(start)
 
     def _is_in_charge(self, token: object) -> bool:
         return self._token is token
@@ -219,8 +224,7 @@ class Undisturbed:
     It keeps as many threads as calls have run at once. That is one, unless an interrupted call continues in the
     background."""
 
-    def __init__(self, name: str = "nokv-call") -> None:
-        self._name = name
+    def __init__(self) -> None:
         self._idle: list[ThreadExecutor] = []
         self._all: list[ThreadExecutor] = []
 
@@ -247,7 +251,7 @@ class Undisturbed:
         return call.outcome()
 
     def _another(self) -> ThreadExecutor:
-        executor = ThreadExecutor(self._name)
+        executor = ThreadExecutor("nokv-call")
         self._all.append(executor)
         return executor
 
@@ -255,3 +259,25 @@ class Undisturbed:
         """Wait until every call has ended. A call may do this itself."""
         for executor in self._all:
             executor.close(finish=True)
+
+
+def call_on_new_thread[T](name: str, function: Callable[[], T]) -> T:
+    """Like `Undisturbed.call` without `finish`, but on a thread that ends with the call, and so needs no `close`."""
+    if threading.get_ident() != threading.main_thread().ident:
+        return function()
+    executor = ThreadExecutor(name)
+    call = _Call(function, free=lambda: None)
+
+    def hand_over() -> None:
+        executor.submit(call.run)
+        executor.submit(_end)
+
+    try:
+        finish_first(hand_over)
+    except RuntimeError:
+        if executor.started:  # so a signal handler has raised the error
+            raise
+        return function()  # no thread can be started
+    call.wait()
+    executor.thread.join()
+    return call.outcome()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from concurrent.futures import Future
 from typing import Any
 
 from nokv.cluster.metaroot.server import ServerPorts
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.paths import local_path
+from nokv.env.signals import ShieldedThread
 from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
 from nokv.rpc.tls import split_address
 from nokv.server.addresses import check_listen
@@ -36,7 +36,7 @@ class EtcdThread:
         self._started: Future[str] = Future()  # gets the address, or the error of the start
         self._closing: Future[None] = Future()  # `close` cancels it, which wakes the member's event loop
         self._failure: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, args=(config,), name="nokv-etcd", daemon=True)
+        self._thread = ShieldedThread(target=self._run, args=(config,), name="nokv-etcd", daemon=True)
         self._thread.start()
         try:
             self.address = self._started.result()

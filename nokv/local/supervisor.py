@@ -21,6 +21,7 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 from nokv.admin.core.admin import NotYet
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, last_error
@@ -59,7 +60,7 @@ class Supervisor:
         self._lock = threading.Lock()  # guards the cluster's records, _held and restarts
         self._held: set[str] = set()  # the processes that `kill` keeps down
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="supervisor", daemon=True)
+        self._thread = ShieldedThread(target=self._watch, name="supervisor", daemon=True)
         self._failure: BaseException | None = None
         self._restarts_before = 0  # the number of restarts when the current operation began
         self._last_restart = float("-inf")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+
+from nokv.env.signals import ShieldedThread
 
 __all__ = ["in_own_thread"]
 
@@ -24,7 +25,7 @@ async def in_own_thread[T](work: Callable[[], T]) -> T:
                 result.set_exception(error)
 
     try:
-        threading.Thread(target=run, name="nokv-connect", daemon=True).start()
+        ShieldedThread(target=run, name="nokv-connect", daemon=True).start()
     except RuntimeError:  # The process is at its limit of threads, or is exiting.
         run()
     return await asyncio.wrap_future(result)

@@ -24,6 +24,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError, UsageError
 from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import split_address
@@ -121,7 +122,7 @@ class _Listener(ThreadingTCPServer):
         self._open: dict[socket.socket, None] = {}  # an ordered set, oldest first
         self._lock = threading.Lock()
         self._closing, self._closer = socket.socketpair()
-        self._thread = threading.Thread(target=self._serve, name="nokv-metrics", daemon=True)
+        self._thread = ShieldedThread(target=self._serve, name="nokv-metrics", daemon=True)
         self._thread.start()
 
     def _serve(self) -> None:

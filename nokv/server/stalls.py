@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from typing import Self
 
 from nokv._ext.threads.watchdog import Watchdog
+from nokv.env.signals import ShieldedThread
 
 __all__ = ["StallWatch", "report_while_disk_hangs"]
 
@@ -121,6 +122,6 @@ def _write_to_disk(directory: str) -> None:
 
 
 def _start(work: Callable[..., object], *arguments: object) -> threading.Thread:
-    thread = threading.Thread(target=work, args=arguments, name="nokv-stalls", daemon=True)
+    thread = ShieldedThread(target=work, args=arguments, name="nokv-stalls", daemon=True)
     thread.start()
     return thread

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["Lookup", "Offers"]
@@ -37,7 +38,7 @@ class Lookup:
         if asked == question and self._monotonic() - asked_at < KEEP_S:
             return offers
         if self._looking.acquire(blocking=False):
-            threading.Thread(target=self._look, args=(question, ask), name="completion", daemon=True).start()
+            ShieldedThread(target=self._look, args=(question, ask), name="completion", daemon=True).start()
         return offers if asked == question else {}
 
     def _look(self, question: object, ask: Callable[[], Offers]) -> None:

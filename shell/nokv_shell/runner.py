@@ -17,6 +17,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from nokv.env.signals import ShieldedThread
 from nokv_shell.sinks import Sink
 
 __all__ = ["routed", "run_interruptibly"]
@@ -30,9 +31,12 @@ def run_interruptibly[T](command: Callable[[], T]) -> T:
     errors: list[BaseException] = []
     ended = threading.Event()
     wanted = True  # False after Ctrl-C, so that a thread that starts late does nothing
+    began = False  # an exception in the thread's own start-up could leave Python's registry of threads locked
 
     def work() -> None:
+        nonlocal began
         try:
+            began = True
             if wanted:
                 answers.append(command())
         except BaseException as error:  # re-raised by the waiting thread
@@ -40,14 +44,15 @@ def run_interruptibly[T](command: Callable[[], T]) -> T:
         finally:
             ended.set()
 
-    thread = threading.Thread(target=work, name="command", daemon=True)
+    thread = ShieldedThread(target=work, name="command", daemon=True)
     try:
         thread.start()
         while not ended.wait(POLL_S):  # poll, because a signal delivered to another thread does not wake this one
             pass
     except KeyboardInterrupt:
         wanted = False
-        if thread.ident is not None:  # otherwise the thread has not started, and will see `wanted`
+        if began and not ended.is_set():  # a thread that has not begun will see `wanted`
+            assert thread.ident is not None
             # Have the thread raise KeyboardInterrupt when it next runs Python code.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(thread.ident), ctypes.py_object(KeyboardInterrupt)

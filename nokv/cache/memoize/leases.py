@@ -16,6 +16,7 @@ from typing import Any
 from nokv.cache.store import Store
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import interrupt_safe
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["NO_LEASE", "Leases"]
@@ -58,7 +59,7 @@ class Leases:
             self._renewing |= needs_thread
         if needs_thread:
             with contextlib.suppress(RuntimeError):  # Python is shutting down: the lease lasts LEASE_MS
-                threading.Thread(target=self._renew, name="nokv-leases", daemon=True).start()
+                ShieldedThread(target=self._renew, name="nokv-leases", daemon=True).start()
         return token
 
     def release(self, token: bytes, *, failed: bool = False) -> None:

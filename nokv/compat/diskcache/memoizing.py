@@ -9,7 +9,6 @@ import contextlib
 import inspect
 import math
 import random
-import threading
 import time
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
@@ -19,6 +18,7 @@ from nokv.cache.memoize.fingerprint import Fingerprint, Role
 from nokv.cache.memoize.keys import Keys
 from nokv.cache.memoize.memo import Backing, Memo, memoized
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
+from nokv.env.signals import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["memoize", "memoize_stampede"]
@@ -131,7 +131,7 @@ class _EarlyMemo(Memo):
             except NoKVError:
                 first = False
             if first:
-                threading.Thread(target=self._compute, args=(entry, args, kwargs), daemon=True).start()
+                ShieldedThread(target=self._compute, args=(entry, args, kwargs), daemon=True).start()
         return value
 
     def _compute(self, entry: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

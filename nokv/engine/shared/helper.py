@@ -34,6 +34,7 @@ from nokv.engine.shared.orphans import name_helper
 from nokv.engine.shared.requests import encode, encode_error
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
+from nokv.env.signals import ShieldedThread
 
 __all__ = ["main"]
 
@@ -67,8 +68,8 @@ def main(directory: int, settings: str) -> NoReturn:
 
     # 3. Arrange for the end, and wait for it. The member's thread does the work meanwhile.
     if member.maintainer is not None:
-        threading.Thread(target=_end_with_members, args=(member, waiting), name="nokv-end", daemon=True).start()
-        threading.Thread(target=_end_on_sigterm, args=(member,), name="nokv-end", daemon=True).start()
+        ShieldedThread(target=_end_with_members, args=(member, waiting), name="nokv-end", daemon=True).start()
+        ShieldedThread(target=_end_on_sigterm, args=(member,), name="nokv-end", daemon=True).start()
     else:
         member.leave()  # another helper was faster
     report(encode("ok", None))

@@ -40,7 +40,7 @@ from nokv.engine.shared.resume import resume_log
 from nokv.engine.wal.reserve import Reserve
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import collector_paused, interrupt_safe
-from nokv.env.signals import finish_first
+from nokv.env.signals import ShieldedThread, finish_first
 from nokv.errors import Busy, Closed, NoKVError, ReadOnly
 
 if TYPE_CHECKING:
@@ -272,7 +272,7 @@ class Member:
         def start() -> None:
             with self._mutex:
                 if self._thread is None and not self._leaving:
-                    thread = threading.Thread(target=self._run, name="nokv-member", daemon=True)
+                    thread = ShieldedThread(target=self._run, name="nokv-member", daemon=True)
                     thread.start()
                     self._thread = thread
 

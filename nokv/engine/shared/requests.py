@@ -26,6 +26,7 @@ from nokv._ext.threads import gilhandoff
 from nokv.engine.shared.folder import SOCKET, TIMEOUT_S, Folder
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.platform import LINUX, path_of_descriptor
+from nokv.env.signals import ShieldedThread
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
 __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]
@@ -127,7 +128,7 @@ class Server:
         self._heartbeat = heartbeat
         self._stopping = False
         self._serving: list[threading.Thread] = []
-        self._thread = threading.Thread(target=self._listen, name="nokv-maintainer", daemon=True)
+        self._thread = ShieldedThread(target=self._listen, name="nokv-maintainer", daemon=True)
         fill_standard_descriptors()
         # If any step fails, `undo` closes the sockets.
         with contextlib.ExitStack() as undo:
@@ -174,7 +175,7 @@ class Server:
 
     def _begin(self, connection: socket.socket) -> None:
         """Serve a connection on a new thread, and forget the threads that have ended."""
-        thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
+        thread = ShieldedThread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
         try:
             thread.start()
         except RuntimeError:  # The process has too many threads, or is ending.

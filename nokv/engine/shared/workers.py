@@ -9,7 +9,6 @@ open, copy or remove the directory next.
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 import weakref
 
@@ -17,6 +16,7 @@ from nokv._ext.shared.controlpage import Descriptor
 from nokv.engine.copies import forget
 from nokv.engine.shared.folder import KEPT_BYTE, SENT_BYTE, Folder
 from nokv.env.hosts import threads_are_safe
+from nokv.env.signals import ShieldedThread
 
 __all__ = ["keep_while_sent"]
 
@@ -36,7 +36,7 @@ def keep_while_sent(folder: Folder, copy: object) -> None:
         mark = undo.enter_context(contextlib.closing(folder.open_page()))
         mark.mark(KEPT_BYTE)
         if mark.is_marked(SENT_BYTE) and threads_are_safe():
-            threading.Thread(target=_keep, args=(folder, mark, reference), name=THREAD, daemon=True).start()
+            ShieldedThread(target=_keep, args=(folder, mark, reference), name=THREAD, daemon=True).start()
             undo.pop_all()
 
 

@@ -28,6 +28,7 @@ from nokv.admin.promotion.init import DEFAULT_IDS
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
+from nokv.env.signals import ShieldedThread
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.host import await_ready
@@ -93,7 +94,7 @@ class Writer:
         self.crash: BaseException | None = None
         self._stop = threading.Event()
         self._progress = threading.Condition()
-        self._thread = threading.Thread(target=self._run, name="demo-writer")
+        self._thread = ShieldedThread(target=self._run, name="demo-writer")
 
     def start(self) -> None:
         self._thread.start()

@@ -20,7 +20,9 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.backup.background import in_background
 from nokv.env.files import OsFiles
+from nokv_shell.runner import run_interruptibly
 
 ROOT = Path(__file__).resolve().parents[3]
 SEED = 12
@@ -159,6 +161,72 @@ def test_an_interrupted_close_keeps_the_lock_until_nobody_writes(tmp_path: Path)
     with nokv.open(tmp_path / "db") as again:
         assert dict(again.scan()) == ROWS
         assert again.check()
+
+
+def test_the_thread_of_an_interrupted_close_ends_by_itself(tmp_path):
+    closers, gate = [], threading.Event()
+    db = nokv.open(tmp_path / "db")
+    db.put_many(ROWS)
+    stop = db._stop_threads
+
+    def interrupted():
+        closers.append(threading.current_thread())
+        press_ctrl_c()
+        assert gate.wait(60)
+        stop()
+
+    db._stop_threads = interrupted
+    with pytest.raises(KeyboardInterrupt):
+        db.close()
+    gate.set()
+    closers[0].join(20)
+    assert not closers[0].is_alive()
+    with nokv.open(tmp_path / "db") as again:
+        assert dict(again.scan()) == ROWS
+
+
+class InterruptingLock:
+    """Wraps a lock, and presses Ctrl-C when the main thread has first taken it, before the `with` block has begun."""
+
+    def __init__(self, lock):
+        self.lock = lock
+        self.pressed = False
+
+    def __enter__(self):
+        self.lock.acquire()
+        if threading.get_ident() == threading.main_thread().ident and not self.pressed:
+            self.pressed = True
+            signal.raise_signal(signal.SIGINT)
+
+    def __exit__(self, *_error):
+        self.lock.release()
+
+
+STARTERS = {
+    "put": lambda db: db.put(b"k", b"v"),
+    "flush": lambda db: db.flush(),
+    "close": lambda db: db.close(),
+    "family": lambda db: db.family("new", create=True),
+    "backup": lambda db: in_background(lambda: None),
+    "shell": lambda db: run_interruptibly(lambda: None),
+}
+
+
+@pytest.mark.parametrize("starter", STARTERS)
+def test_an_interrupted_start_of_a_thread_leaves_the_registry_of_threads_unlocked(tmp_path, monkeypatch, starter):
+    """Every thread takes this lock when it begins and ends, so a leaked one would hang the whole process."""
+    registry = InterruptingLock(threading._active_limbo_lock)
+    with nokv.open(tmp_path / "db") as db:
+        db.put_many(ROWS)
+    with nokv.open(tmp_path / "db") as db:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(threading, "_active_limbo_lock", registry)
+            STARTERS[starter](db)
+        if registry.lock._is_owned():
+            registry.lock.release()
+            pytest.fail("the interrupt has left the lock held")
+    with nokv.open(tmp_path / "db") as again:
+        assert {key: again[key] for key in ROWS} == ROWS
 
 
 def test_interrupts_at_any_bytecode(tmp_path: Path) -> None:
