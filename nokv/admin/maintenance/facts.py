@@ -530,7 +530,9 @@ def voting_roots(roots: list[RootFacts]) -> list[RootFacts]:
 
 def leaving_roots(roots: list[RootFacts]) -> set[int]:
     """Return the ids of the meta-roots that are no longer listed, but vote until the others can do without them."""
-    return {node_id for root in roots if root.knows_leader and not root.is_invited for node_id in root.leaving}
+    # A learner never campaigns, so it goes on naming a leader that is gone.
+    informed = [root for root in roots if root.knows_leader and root.standing == "voter" and not root.is_invited]
+    return {node_id for root in informed for node_id in root.leaving}
 
 
 def roots_out_of_reach(facts: Facts) -> bool:

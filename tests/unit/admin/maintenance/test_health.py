@@ -490,3 +490,9 @@ def test_meta_roots_on_dead_machines_are_not_taken_for_a_private_network(facts: 
     facts.meta_roots[0].knows_leader = True
     facts.stores[2] = StoreFacts(2, "m2:2", error="no answer")
     assert not roots_out_of_reach(facts)
+
+
+def test_a_learner_that_remembers_a_waiting_removal_does_not_hide_a_lost_majority(facts: Facts) -> None:
+    learner = RootFacts(4, "r:4", knows_leader=True, standing="learner", leaving=frozenset({3}))
+    facts.meta_roots = [RootFacts(1, "r:1", error="no answer"), RootFacts(2, "r:2", error="no answer"), learner]
+    assert any("without a majority of the meta-roots" in problem for problem in judge(facts)["problems"])
