@@ -458,11 +458,11 @@ def _calls(path: str) -> Iterator[tuple[str, ast.Call]]:
             yield ast.unparse(node.func), node
 
 
-def test_every_thread_is_shielded_from_interrupts() -> None:
+def test_no_plain_thread_is_created() -> None:
     paths = [path.relative_to(ROOT).as_posix() for path in _sources() if "Thread(" in path.read_text()]
     _report(
         [
-            f"{path}:{call.lineno}: use nokv.env.signals.ShieldedThread"
+            f"{path}:{call.lineno}: use nokv.env.threads.ShieldedThread"
             for path in paths
             if path.endswith(".py")
             for name, call in _calls(path)

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from nokv.env.clock import SystemClock
 from nokv.env.ports import Clock
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 __all__ = ["Ports", "has_ended", "in_background", "in_parallel", "result_of"]
 

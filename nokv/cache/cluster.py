@@ -16,7 +16,7 @@ import nokv
 from nokv.cache.settings import Settings
 from nokv.cache.store import REFRESH_S, UNOPENED, Store
 from nokv.env.hosts import threads_are_safe
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["ClusterStore"]

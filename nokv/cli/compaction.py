@@ -13,7 +13,7 @@ from nokv.cli.target import Target, current_admin
 from nokv.cli.usage import estimate, estimate_selected
 from nokv.engine.db import DB
 from nokv.engine.server_api import compact_reporting
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["compact_with_progress"]
@@ -35,11 +35,12 @@ def compact_with_progress(target: Target, selection: Selection, bounds: dict[str
         # Only a whole directory reports its own progress. For anything else, a thread watches the engines' counters.
         ended = threading.Event()
         follower = None
-        if line.shown:
-            with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
-                follower = ShieldedThread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
-                follower.start()
         try:
+            if line.shown:
+                with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
+                    thread = ShieldedThread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
+                    thread.start()
+                    follower = thread
             db.compact(**bounds)
         finally:
             ended.set()

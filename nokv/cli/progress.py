@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 
 from nokv.cli.layout import columns, cut
 from nokv.cli.output import counted, harmless, note, size_text
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 if TYPE_CHECKING:
     from nokv.api.types import Row

@@ -12,7 +12,7 @@ from typing import Any
 from nokv.client.forks import register
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.locks import interrupt_safe
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from nokv.api.changes import Change
 from nokv.engine.watch import WAIT_S, LogCursor, LogRecord, Source, Watcher
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import FellBehind, NoKVError
 
 __all__ = ["Subscription", "WatchHub"]
@@ -115,6 +115,8 @@ class WatchHub:
         try:
             while True:
                 with self._lock:
+                    if self._reader is not reader:  # the start of this thread was interrupted
+                        return
                     if not reader.subscriptions:
                         self._reader = None
                         return

@@ -16,7 +16,7 @@ from functools import partial
 
 from nokv._ext.threads import gilhandoff
 from nokv.env.locks import collector_paused, interrupt_safe
-from nokv.env.signals import ShieldedThread, finish_first
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Closed
 
 __all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed", "call_on_new_thread"]
@@ -27,10 +27,10 @@ NOTICE_S = 0.2
 
 
 class DaemonThread:
-    """One daemon thread that is started on first use, and again if a start failed.
+    """One daemon thread that is started on first use, and again if a start failed or was interrupted.
 
-    `run` receives a function that returns whether its thread is still the current one. A start may leave a thread
-    behind if it fails halfway, or if a signal handler makes another start inside it. That thread must exit at once."""
+    `run` receives a function that returns whether its thread is still the current one. The thread of an interrupted
+    start may begin later, beside its successor, and must then exit at once."""
 
     def __init__(self, name: str, run: Callable[[Callable[[], bool]], None]) -> None:
         self._name = name
@@ -46,15 +46,11 @@ class DaemonThread:
         token = self._token = object()
         in_charge = partial(self._is_in_charge, token)
         thread = ShieldedThread(target=self._run, args=(in_charge,), name=self._name, daemon=True)
-
-        def start() -> None:
-            thread.start()
-            self._thread = thread
-
         # A finalizer on the new thread must not run before `is_current` knows that thread. It could wait for a lock
         # of the caller, who waits for the thread to start.
         with collector_paused:
-            finish_first(start)
+            thread.start()
+            self._thread = thread
 
     def _is_in_charge(self, token: object) -> bool:
         return self._token is token
@@ -265,19 +261,17 @@ def call_on_new_thread[T](name: str, function: Callable[[], T]) -> T:
     """Like `Undisturbed.call` without `finish`, but on a thread that ends with the call, and so needs no `close`."""
     if threading.get_ident() != threading.main_thread().ident:
         return function()
-    executor = ThreadExecutor(name)
-    call = _Call(function, free=lambda: None)
+    call = _Call(function, free=gilhandoff.end)
 
-    def hand_over() -> None:
-        executor.submit(call.run)
-        executor.submit(_end)
+    def run() -> None:
+        gilhandoff.begin()
+        call.run()
 
+    thread = ShieldedThread(target=run, name=name, daemon=True)
     try:
-        finish_first(hand_over)
-    except RuntimeError:
-        if executor.started:  # so a signal handler has raised the error
-            raise
-        return function()  # no thread can be started
+        thread.start()
+    except RuntimeError:  # no thread can be started
+        return function()
     call.wait()
-    executor.thread.join()
+    thread.join()
     return call.outcome()

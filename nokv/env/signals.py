@@ -15,7 +15,7 @@ from types import FrameType
 
 from nokv._ext.threads.process import swap_handler
 
-__all__ = ["ShieldedThread", "finish_first"]
+__all__ = ["finish_first"]
 
 _Handler = Callable[[int, FrameType | None], object]
 _SIGNALS = tuple(_signal.valid_signals())
@@ -58,13 +58,3 @@ def finish_first(step: Callable[[], None]) -> None:
                 raised.append(error)
         if raised:
             raise raised.pop(0)
-
-
-class ShieldedThread(threading.Thread):
-    """A thread whose `start` raises an interrupt only after the thread has started. Use it for every thread.
-
-    An interrupt inside `threading.Thread.start` can leave the lock of Python's registry of threads held. Every thread
-    of the process then hangs when it begins or ends."""
-
-    def start(self) -> None:
-        finish_first(super().start)

@@ -10,7 +10,7 @@ from typing import Any
 from nokv.cluster.metaroot.server import ServerPorts
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.paths import local_path
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
 from nokv.rpc.tls import split_address
 from nokv.server.addresses import check_listen

@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 from nokv.admin.core.admin import NotYet
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, last_error

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 __all__ = ["in_own_thread"]
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from typing import Self
 
 from nokv._ext.threads.watchdog import Watchdog
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 __all__ = ["StallWatch", "report_while_disk_hangs"]
 

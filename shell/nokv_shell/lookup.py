@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["Lookup", "Offers"]

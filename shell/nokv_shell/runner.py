@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv_shell.sinks import Sink
 
 __all__ = ["routed", "run_interruptibly"]

@@ -16,7 +16,7 @@ from typing import Any
 from nokv.cache.store import Store
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import interrupt_safe
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["NO_LEASE", "Leases"]

@@ -18,7 +18,7 @@ from nokv.cache.memoize.fingerprint import Fingerprint, Role
 from nokv.cache.memoize.keys import Keys
 from nokv.cache.memoize.memo import Backing, Memo, memoized
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
 __all__ = ["memoize", "memoize_stampede"]

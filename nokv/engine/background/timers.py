@@ -104,7 +104,7 @@ class ThreadTimer:
         try:
             self._serve(in_charge)
         finally:
-            # A failed start can leave a thread that waits for the same wake-ups, so pass them on.
+            # Each interrupted start leaves a thread that waits for the same wake-ups, so pass them on.
             if self._stopping:
                 self._stop_request.send()
             self._start_or_stop.send()
@@ -112,7 +112,7 @@ class ThreadTimer:
     def _serve(self, in_charge: Callable[[], bool]) -> None:
         """Run the action whenever it is due.
 
-        A start can leave an extra thread (see `DaemonThread`). `in_charge()` is True for only one of them."""
+        A start that Ctrl-C has interrupted can leave an extra thread. `in_charge()` is True for only one of them."""
         delay_s = None  # the time until the next run, or None while the timer waits for a start
         while in_charge():
             if delay_s is None:

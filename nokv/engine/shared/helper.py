@@ -34,7 +34,7 @@ from nokv.engine.shared.orphans import name_helper
 from nokv.engine.shared.requests import encode, encode_error
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 __all__ = ["main"]
 

@@ -40,7 +40,8 @@ from nokv.engine.shared.resume import resume_log
 from nokv.engine.wal.reserve import Reserve
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import collector_paused, interrupt_safe
-from nokv.env.signals import ShieldedThread, finish_first
+from nokv.env.signals import finish_first
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Busy, Closed, NoKVError, ReadOnly
 
 if TYPE_CHECKING:

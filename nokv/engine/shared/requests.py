@@ -26,7 +26,7 @@ from nokv._ext.threads import gilhandoff
 from nokv.engine.shared.folder import SOCKET, TIMEOUT_S, Folder
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.platform import LINUX, path_of_descriptor
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
 __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]

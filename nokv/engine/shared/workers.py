@@ -16,7 +16,7 @@ from nokv._ext.shared.controlpage import Descriptor
 from nokv.engine.copies import forget
 from nokv.engine.shared.folder import KEPT_BYTE, SENT_BYTE, Folder
 from nokv.env.hosts import threads_are_safe
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 
 __all__ = ["keep_while_sent"]
 

@@ -28,7 +28,7 @@ from nokv.admin.promotion.init import DEFAULT_IDS
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
-from nokv.env.signals import ShieldedThread
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.host import await_ready

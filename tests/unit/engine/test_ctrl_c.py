@@ -22,6 +22,7 @@ import pytest
 import nokv
 from nokv.backup.background import in_background
 from nokv.env.files import OsFiles
+from nokv.env.threads import ShieldedThread
 from nokv_shell.runner import run_interruptibly
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -186,7 +187,7 @@ def test_the_thread_of_an_interrupted_close_ends_by_itself(tmp_path):
 
 
 class InterruptingLock:
-    """Wraps a lock, and presses Ctrl-C when the main thread has first taken it, before the `with` block has begun."""
+    """Wraps a lock, and presses Ctrl-C when a thread has first taken it, before the `with` block has begun."""
 
     def __init__(self, lock):
         self.lock = lock
@@ -194,9 +195,9 @@ class InterruptingLock:
 
     def __enter__(self):
         self.lock.acquire()
-        if threading.get_ident() == threading.main_thread().ident and not self.pressed:
+        if not self.pressed:
             self.pressed = True
-            signal.raise_signal(signal.SIGINT)
+            press_ctrl_c()
 
     def __exit__(self, *_error):
         self.lock.release()
@@ -227,6 +228,42 @@ def test_an_interrupted_start_of_a_thread_leaves_the_registry_of_threads_unlocke
             pytest.fail("the interrupt has left the lock held")
     with nokv.open(tmp_path / "db") as again:
         assert {key: again[key] for key in ROWS} == ROWS
+
+
+def test_a_signal_handler_can_wait_for_a_thread_during_the_start_of_another(monkeypatch):
+    ran = threading.Event()
+
+    def handler(*_):
+        ShieldedThread(target=ran.set, daemon=True).start()
+        assert ran.wait(20)
+
+    signal.signal(signal.SIGINT, handler)
+    monkeypatch.setattr(threading, "_active_limbo_lock", InterruptingLock(threading._active_limbo_lock))
+    ShieldedThread(target=lambda: None).start()
+    assert ran.is_set()
+
+
+def test_ctrl_c_ends_the_wait_for_a_start_that_stalls(monkeypatch):
+    gate, ended = threading.Event(), threading.Event()
+
+    def stall(_thread):
+        for _ in range(400):  # A signal that arrives just before a wait does not interrupt it.
+            press_ctrl_c()
+            if gate.wait(0.05):
+                break
+        ended.set()
+
+    def interrupt_once(*_):
+        signal.signal(signal.SIGINT, lambda *_: None)
+        raise KeyboardInterrupt
+
+    signal.signal(signal.SIGINT, interrupt_once)
+    monkeypatch.setattr(threading.Thread, "start", stall)
+    with pytest.raises(KeyboardInterrupt):
+        ShieldedThread().start()
+    assert not ended.is_set()
+    gate.set()
+    assert ended.wait(20)
 
 
 def test_interrupts_at_any_bytecode(tmp_path: Path) -> None:
