@@ -7,24 +7,27 @@ import contextvars
 import threading
 from functools import partial
 
+from nokv.env.locks import collector_paused
+
 __all__ = ["ShieldedThread"]
 
 
 class ShieldedThread(threading.Thread):
-    """A thread whose `start` never runs on the main thread, where signal handlers run.
+    """A thread whose `start` is moved off the main thread, where signal handlers run.
 
     An interrupt inside `threading.Thread.start` can leave the lock of Python's registry of threads held. Every thread
     of the process then hangs when it begins or ends. So the main thread leaves the start to a short-lived low-level
-    thread, which needs no such lock, and waits for it.
+    thread, which needs no such lock, and waits for it. A start therefore needs room for two threads.
 
     An interrupt ends only that wait. The caller must expect that the thread may still begin."""
 
     def start(self) -> None:
-        if threading.get_ident() != threading.main_thread().ident:
+        if threading.get_ident() != threading.main_thread().ident or _holds_registry():
             super().start()
             return
         errors: list[BaseException] = []
-        _thread.start_joinable_thread(partial(contextvars.copy_context().run, self._start_here, errors)).join()
+        with collector_paused:  # a finalizer on the other thread could wait for a lock of the caller
+            _thread.start_joinable_thread(partial(contextvars.copy_context().run, self._start_here, errors)).join()
         if errors:
             raise errors.pop()
         if self.ident is None:  # the low-level thread had no memory to begin with
@@ -35,3 +38,11 @@ class ShieldedThread(threading.Thread):
             super().start()
         except BaseException as error:  # `start` raises it
             errors.append(error)
+
+
+def _holds_registry() -> bool:
+    """Return True if this thread holds the lock of the registry, so that no other thread could make a start.
+
+    The caller is then a finalizer or a signal handler that has interrupted a function such as `threading.enumerate`."""
+    lock = threading._active_limbo_lock  # type: ignore[attr-defined]
+    return hasattr(lock, "_is_owned") and lock._is_owned()  # gevent puts a plain lock there

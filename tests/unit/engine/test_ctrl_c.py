@@ -7,6 +7,7 @@ points can be counted and chosen by a seed. Python then raises KeyboardInterrupt
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import random
 import signal
@@ -192,6 +193,7 @@ class InterruptingLock:
     def __init__(self, lock):
         self.lock = lock
         self.pressed = False
+        self._is_owned = lock._is_owned
 
     def __enter__(self):
         self.lock.acquire()
@@ -241,6 +243,37 @@ def test_a_signal_handler_can_wait_for_a_thread_during_the_start_of_another(monk
     monkeypatch.setattr(threading, "_active_limbo_lock", InterruptingLock(threading._active_limbo_lock))
     ShieldedThread(target=lambda: None).start()
     assert ran.is_set()
+
+
+def test_a_finalizer_can_write_inside_the_registry_of_threads(tmp_path):
+    """A finalizer or a signal handler may interrupt `threading.enumerate`, which holds the registry's lock."""
+    program = f"""
+import threading, nokv
+with nokv.open({str(tmp_path / "db")!r}) as db:
+    with threading._active_limbo_lock:
+        db.put(b"k", b"v")
+"""
+    subprocess.run([sys.executable, "-c", program], env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, timeout=50)
+
+
+def test_a_thread_starts_if_the_registry_has_a_plain_lock_as_under_gevent(monkeypatch):
+    ran = threading.Event()
+    monkeypatch.setattr(threading, "_active_limbo_lock", threading.Lock())
+    ShieldedThread(target=ran.set).start()
+    assert ran.wait(20)
+
+
+def test_no_finalizer_runs_on_the_thread_that_makes_a_start(monkeypatch):
+    """It could wait for a lock of the caller, who waits for the start."""
+    collects, start_thread = [], threading.Thread.start
+
+    def start(thread):
+        collects.append(gc.isenabled())
+        start_thread(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    ShieldedThread().start()
+    assert collects == [False]
 
 
 def test_ctrl_c_ends_the_wait_for_a_start_that_stalls(monkeypatch):
