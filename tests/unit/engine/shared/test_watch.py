@@ -55,6 +55,7 @@ def test_a_watcher_may_lag_up_to_the_bound(handles):
     def write(count):
         for _ in range(count):
             writer.put(b"a", bytes(1000))
+        writer.sync()  # otherwise a running interval sync could keep the old segments beyond the flush
         writer.flush()
 
     with db.watch() as watcher:
