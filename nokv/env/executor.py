@@ -77,8 +77,7 @@ class ThreadExecutor:
     The queue is unbounded, because its users submit only a few tasks at a time (the engine one for each kind of work).
     An interrupt in any method leaves the executor working. Call `drain` or `close` again to continue waiting."""
 
-    def __init__(self, name: str = "nokv-background", *, aside: bool = True) -> None:
-        """`aside` is accepted for older callers, and has no effect."""
+    def __init__(self, name: str = "nokv-background") -> None:
         self._steps: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self._mutex = interrupt_safe(threading.Lock())
         self._thread = DaemonThread(name, self._run)
