@@ -40,7 +40,7 @@ def compact_with_progress(target: Target, selection: Selection, bounds: dict[str
                 with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
                     thread = ShieldedThread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
                     thread.start()
-                    follower = thread
+                    follower = thread  # only a thread that has started can be joined
             db.compact(**bounds)
         finally:
             ended.set()

@@ -257,7 +257,10 @@ class Undisturbed:
 
 
 def call_on_new_thread[T](name: str, function: Callable[[], T]) -> T:
-    """Like `Undisturbed.call` without `finish`, but on a thread that ends with the call, and so needs no `close`."""
+    """Call `function` where no signal handler interrupts it, and return its result.
+
+    A call from the main thread runs on a new thread, which ends with the call. An interrupt is raised at once, and the
+    call continues in the background."""
     if threading.get_ident() != threading.main_thread().ident:
         return function()
     call = _Call(function, free=gilhandoff.end)

@@ -31,7 +31,7 @@ def run_interruptibly[T](command: Callable[[], T]) -> T:
     errors: list[BaseException] = []
     ended = threading.Event()
     wanted = True  # False after Ctrl-C, so that a thread that starts late does nothing
-    began = False  # an exception in the thread's own start-up could leave Python's registry of threads locked
+    began = False  # True once the thread has finished its start-up
 
     def work() -> None:
         nonlocal began
@@ -51,7 +51,9 @@ def run_interruptibly[T](command: Callable[[], T]) -> T:
             pass
     except KeyboardInterrupt:
         wanted = False
-        if began and not ended.is_set():  # a thread that has not begun will see `wanted`
+        # A thread that has not begun will see `wanted`. An exception in its start-up or its exit could leave Python's
+        # registry of threads locked.
+        if began and not ended.is_set():
             assert thread.ident is not None
             # Have the thread raise KeyboardInterrupt when it next runs Python code.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
