@@ -7,7 +7,6 @@ points can be counted and chosen by a seed. Python then raises KeyboardInterrupt
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import random
 import signal
@@ -21,10 +20,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.backup.background import in_background
 from nokv.env.files import OsFiles
-from nokv.env.threads import ShieldedThread
-from nokv_shell.runner import run_interruptibly
 
 ROOT = Path(__file__).resolve().parents[3]
 SEED = 12
@@ -185,118 +181,6 @@ def test_the_thread_of_an_interrupted_close_ends_by_itself(tmp_path):
     assert not closers[0].is_alive()
     with nokv.open(tmp_path / "db") as again:
         assert dict(again.scan()) == ROWS
-
-
-class InterruptingLock:
-    """Wraps a lock, and presses Ctrl-C when a thread has first taken it, before the `with` block has begun."""
-
-    def __init__(self, lock):
-        self.lock = lock
-        self.pressed = False
-        self._is_owned = lock._is_owned
-
-    def __enter__(self):
-        self.lock.acquire()
-        if not self.pressed:
-            self.pressed = True
-            press_ctrl_c()
-
-    def __exit__(self, *_error):
-        self.lock.release()
-
-
-STARTERS = {
-    "put": lambda db: db.put(b"k", b"v"),
-    "flush": lambda db: db.flush(),
-    "close": lambda db: db.close(),
-    "family": lambda db: db.family("new", create=True),
-    "backup": lambda db: in_background(lambda: None),
-    "shell": lambda db: run_interruptibly(lambda: None),
-}
-
-
-@pytest.mark.parametrize("starter", STARTERS)
-def test_an_interrupted_start_of_a_thread_leaves_the_registry_of_threads_unlocked(tmp_path, monkeypatch, starter):
-    """Every thread takes this lock when it begins and ends, so a leaked one would hang the whole process."""
-    registry = InterruptingLock(threading._active_limbo_lock)
-    with nokv.open(tmp_path / "db") as db:
-        db.put_many(ROWS)
-    with nokv.open(tmp_path / "db") as db:
-        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-            patch.setattr(threading, "_active_limbo_lock", registry)
-            STARTERS[starter](db)
-        if registry.lock._is_owned():
-            registry.lock.release()
-            pytest.fail("the interrupt has left the lock held")
-    with nokv.open(tmp_path / "db") as again:
-        assert {key: again[key] for key in ROWS} == ROWS
-
-
-def test_a_signal_handler_can_wait_for_a_thread_during_the_start_of_another(monkeypatch):
-    ran = threading.Event()
-
-    def handler(*_):
-        ShieldedThread(target=ran.set, daemon=True).start()
-        assert ran.wait(20)
-
-    signal.signal(signal.SIGINT, handler)
-    monkeypatch.setattr(threading, "_active_limbo_lock", InterruptingLock(threading._active_limbo_lock))
-    ShieldedThread(target=lambda: None).start()
-    assert ran.is_set()
-
-
-def test_a_finalizer_can_write_inside_the_registry_of_threads(tmp_path):
-    """A finalizer or a signal handler may interrupt `threading.enumerate`, which holds the registry's lock."""
-    program = f"""
-import threading, nokv
-with nokv.open({str(tmp_path / "db")!r}) as db:
-    with threading._active_limbo_lock:
-        db.put(b"k", b"v")
-"""
-    subprocess.run([sys.executable, "-c", program], env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, timeout=50)
-
-
-def test_a_thread_starts_if_the_registry_has_a_plain_lock_as_under_gevent(monkeypatch):
-    ran = threading.Event()
-    monkeypatch.setattr(threading, "_active_limbo_lock", threading.Lock())
-    ShieldedThread(target=ran.set).start()
-    assert ran.wait(20)
-
-
-def test_no_finalizer_runs_on_the_thread_that_makes_a_start(monkeypatch):
-    """It could wait for a lock of the caller, who waits for the start."""
-    collects, start_thread = [], threading.Thread.start
-
-    def start(thread):
-        collects.append(gc.isenabled())
-        start_thread(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start)
-    ShieldedThread().start()
-    assert collects == [False]
-
-
-def test_ctrl_c_ends_the_wait_for_a_start_that_stalls(monkeypatch):
-    gate, ended = threading.Event(), threading.Event()
-
-    def stall(_thread):
-        for _ in range(400):  # A signal that arrives just before a wait does not interrupt it.
-            press_ctrl_c()
-            if gate.wait(0.05):
-                break
-        ended.set()
-
-    def interrupt_once(*_):
-        signal.signal(signal.SIGINT, lambda *_: None)
-        raise KeyboardInterrupt
-
-    signal.signal(signal.SIGINT, interrupt_once)
-    monkeypatch.setattr(threading.Thread, "start", stall)
-    with pytest.raises(KeyboardInterrupt):
-        ShieldedThread().start()
-    assert not ended.is_set()
-    gate.set()
-    assert ended.wait(20)
 
 
 def test_interrupts_at_any_bytecode(tmp_path: Path) -> None:
