@@ -29,31 +29,30 @@ def run_interruptibly[T](command: Callable[[], T]) -> T:
     """Call `command` and return its result. On Ctrl-C, abandon it and raise KeyboardInterrupt without delay."""
     answers: list[T] = []
     errors: list[BaseException] = []
-    ended = threading.Event()
     wanted = True  # False after Ctrl-C, so that a thread that starts late does nothing
-    began = False  # True once the thread has finished its start-up
+    working = False  # True between the thread's start-up and its exit
 
     def work() -> None:
-        nonlocal began
+        nonlocal working
         try:
-            began = True
+            working = True
             if wanted:
                 answers.append(command())
         except BaseException as error:  # re-raised by the waiting thread
             errors.append(error)
         finally:
-            ended.set()
+            working = False
 
     thread = ShieldedThread(target=work, name="command", daemon=True)
     try:
         thread.start()
-        while not ended.wait(POLL_S):  # poll, because a signal delivered to another thread does not wake this one
-            pass
+        while thread.is_alive():
+            thread.join(POLL_S)  # poll, because a signal delivered to another thread does not wake this one
     except KeyboardInterrupt:
         wanted = False
         # A thread that has not begun will see `wanted`. An exception in its start-up or its exit could leave Python's
         # registry of threads locked.
-        if began and not ended.is_set():
+        if working:
             assert thread.ident is not None
             # Have the thread raise KeyboardInterrupt when it next runs Python code.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
