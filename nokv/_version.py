@@ -1,3 +1,3 @@
 """The version of this release. `pyproject.toml` has the same one, and a test compares them."""
 
-__version__ = "0.10.0.dev0"
+__version__ = "0.11.0.dev0"
