@@ -135,6 +135,8 @@ def _is_bare(text: str) -> bool:
     """Return True if `text` reads back as itself without quotes, also in the shell."""
     if not _BARE.fullmatch(text) or not text.isprintable() or text.startswith(("0x", "0X")) or has_form(text):
         return False
+    if text.startswith("typed:") and text.endswith(")"):  # With --decode, this may be a typed key.
+        return False
     if not text.strip("#"):  # At the shell's prompt, such a word would begin a comment.
         return False
     # An unclosed bracket could be read as JSON that continues in the next word.

@@ -15,7 +15,11 @@ EXAMPLES = {
     "tail:tail": ["tail user: --db c", "tail --family orders --json --db data"],
     "space:families": ["families --db c"],
     "space:du": ["du --db c", "du photo: --exact --db data"],
-    "keys:put": ["put user:1 Ada --db c", "put logo hex:89504e47 --db data", "put otp:1 123456 --ttl 30s --db data"],
+    "keys:put": [
+        "put user:1 Ada --db c",
+        "put logo hex:89 --decode --db data",
+        "put otp:1 123456 --ttl 30s --db data",
+    ],
     "keys:delete": ["del user:1 user:2 --db data", "del --prefix session: --db c"],
     "edit:edit": ["edit user:1 --db data"],
     "family:create": ["family create orders --db data"],

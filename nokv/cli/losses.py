@@ -7,6 +7,7 @@ with its id (`nokv.cluster.keyspace`), so the second half of this module transla
 
 from __future__ import annotations
 
+import re
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,7 +27,7 @@ from nokv.cluster.keyspace import (
     intersection,
     outside_area,
 )
-from nokv.cluster.keytext import format_key
+from nokv.cluster.keytext import format_key, typed_text
 from nokv.cluster.timestamps import physical_ms
 from nokv.rpc.region import Region
 
@@ -128,13 +129,15 @@ def fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
 def _bound_options(keys: KeyRange) -> list[str]:
     """Return the options of `export` that select this range. An empty bound needs none."""
     given = [(option, key) for option, key in zip(("--start", "--end"), keys, strict=True) if key]
-    return [word for option, key in given for word in (option, _key_argument(key))]
+    words = [word for option, key in given for word in (option, _key_argument(key))]
+    are_plain = all(re.fullmatch(rb"[A-Za-z1-9]\w*", key) for _, key in given)
+    return words if are_plain else [*words, "--decode"]
 
 
 def _key_argument(key: bytes) -> str:
-    """Return the argument of `nokv` for a key. Without `typed:`, the quotes around a text would be part of the key."""
-    text = format_key(key)
-    return f"typed:{text}" if text.startswith('"') else text
+    """Return the argument for a key, with --decode. A key that is typed is marked, so that no stored key decides."""
+    typed = typed_text(key)
+    return format_key(key) if typed is None else f"typed:{typed}"
 
 
 def _lost_in_families(emptied: list[KeyRange]) -> list[tuple[str, KeyRange]]:

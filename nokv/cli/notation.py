@@ -2,7 +2,8 @@
 
 A program needs the exact bytes in the output, and its argument `(1, 2)` may be text. Typed keys are therefore printed
 only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides
-(`selection.py`). `--typed` and `--no-typed` override both rules, and the prefixes `typed:` and `text:` do for one word.
+(`selection.py`). `--typed` and `--no-typed` override both rules. With `--decode`, the prefix `typed:` and quotes do so
+for one word.
 
 A typed key is a sequence of parts, and the stored form of each part begins with a tag, one byte that gives its type.
 """
@@ -16,29 +17,15 @@ from typing import Any, NamedTuple
 import click
 
 from nokv._ext.typed.parts import begins_with_tag
-from nokv.api.literal import format_literal, parse_literal
-from nokv.cli.argument_bytes import parse_bytes
+from nokv.api.literal import format_literal, has_form
+from nokv.cli.argument_bytes import Notation, own_bytes, parse_bytes
 from nokv.cli.host import at_prompt
 from nokv.cli.words import on_screen
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
 from nokv.errors import UsageError
 
-__all__ = [
-    "Word",
-    "any_shape_option",
-    "key_fields",
-    "key_formatter",
-    "key_text",
-    "key_word",
-    "typed_choice",
-    "typed_option",
-    "typed_reading",
-    "value_text",
-    "value_word",
-]
-
-_TYPED = "nokv.cli.typed"
+_TYPED, _NOTATION = "nokv.cli.typed", "nokv.cli.notation"
 UUID_TEXT_BYTES_MAX, NUMBER_TEXT_BYTES_MAX = 4, 2
 """A longer word practically never begins the stored form of a UUID, or of a number or a time."""
 
@@ -58,6 +45,21 @@ def typed_option[F: Callable[..., Any]](function: F) -> F:
     )(function)
 
 
+def notation_options[F: Callable[..., Any]](function: F) -> F:
+    """Add `--decode/--text` and `--typed/--no-typed`, for a command whose arguments are keys or values."""
+
+    def remember(ctx: click.Context, _param: click.Parameter, decodes: bool | None) -> None:
+        ctx.meta[_NOTATION] = {None: Notation.UNSTATED, False: Notation.TEXT, True: Notation.ENCODED}[decodes]
+
+    return click.option(
+        "--decode/--text",
+        default=None,
+        expose_value=False,
+        callback=remember,
+        help='Read keys and values as listings print them ("a b", b"\\x00") or as hex:00ff, or take any word as text.',
+    )(typed_option(function))
+
+
 any_shape_option = click.option(
     "--any-shape", is_flag=True, help="Store the value even if its shape differs from that of the stored data."
 )
@@ -67,6 +69,12 @@ def typed_choice() -> bool | None:
     """Return True after --typed, False after --no-typed, and otherwise None."""
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(_TYPED)
+
+
+def _notation() -> Notation:
+    """Return the notation of the running command. Words that are no arguments, such as those of a step, are encoded."""
+    ctx = click.get_current_context(silent=True)
+    return Notation.ENCODED if ctx is None else ctx.meta.get(_NOTATION, Notation.ENCODED)
 
 
 def key_formatter(*, in_pipes: bool = False) -> Callable[..., str]:
@@ -126,7 +134,7 @@ def key_word(text: str, family: str | None, what: str = "key") -> Word:
     if choice is False and not at_prompt():
         return Word(_word(text, what, choice).plain)
     # At the prompt, the stored keys decide even after --no-typed, so that a line names the row that it shows.
-    if is_uuid(text) and (family not in (None, PLAIN_NAME) or choice):
+    if is_uuid(text) and (choice or (family not in (None, PLAIN_NAME) and _notation() is not Notation.TEXT)):
         return Word(text.encode(), parse_typed(f"({text},)"), is_certain=bool(choice))
     return _word(text, what, choice)
 
@@ -135,7 +143,10 @@ def typed_reading(text: str, family: str | None) -> bytes | None:
     """Return the typed key that this text may stand for, whatever the options say, or None."""
     if is_uuid(text):
         return None if family in (None, PLAIN_NAME) else parse_typed(f"({text},)")
-    return _word(text, "key", choice=None).typed if typed_end(text) == len(text) else None
+    try:
+        return parse_typed(text)
+    except UsageError:  # It only looks typed.
+        return None
 
 
 def value_word(text: str) -> Word:
@@ -148,25 +159,19 @@ def value_word(text: str) -> Word:
 
 def _word(text: str, what: str, choice: bool | None) -> Word:
     """Parse an argument. `choice` is the value of --typed, and overrides the prefix `typed:` unless it is None."""
-    body = text.removeprefix("typed:")
+    notation = _notation()
+    body = text.removeprefix("typed:") if notation is Notation.ENCODED else text
 
     # The whole word is in the notation of typed keys, so it has both readings.
-    if typed_end(body) == len(body):
-        plain = body.encode("utf-8", "surrogateescape")
-        has_prefix = body != text
-        is_certain = has_prefix if choice is None else choice
+    if typed_end(body) == len(body) and (choice or notation is not Notation.TEXT):
+        is_certain = body != text if choice is None else choice
         try:
-            return Word(plain, parse_typed(body), is_certain)
+            return Word(own_bytes(body), parse_typed(body), is_certain)
         except UsageError:
             if is_certain:
                 raise
-            return Word(plain)  # It only looks typed, like a date in a thirteenth month.
+            return Word(own_bytes(body))  # It only looks typed, like a date in a thirteenth month.
 
-    # After `typed:`, a quoted string is a literal with escapes.
-    if text.startswith('typed:"') and text.endswith('"'):
-        plain = parse_literal(body)
-        return Word(plain, is_text=is_text(plain))
-
-    # Anything else is text, or bytes in a form such as hex:....
-    plain = parse_bytes(text, what, stdin=what == "value")
-    return Word(plain, is_text=plain == text.removeprefix("text:").encode("utf-8", "surrogateescape"))
+    plain = parse_bytes(text, what, notation)
+    is_written_as_text = text.startswith('"') or (has_form(text) and text.startswith("text:"))
+    return Word(plain, is_text=plain == own_bytes(text) or (is_written_as_text and is_text(plain)))

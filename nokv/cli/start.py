@@ -21,7 +21,7 @@ __all__ = ["main"]
 _ARGUMENT_COUNTS = {"get": 1, "put": 2, "del": 1, "delete": 1}
 _VALUE_OPTIONS = ("--db", "--workdir", "--family")
 # The beginnings of the other notations of bytes (argument_bytes.py), and of typed keys (nokv/cluster/keytext.py).
-_NOTATIONS: tuple[str, ...] = ("hex:", "b64:", "text:", "typed:", "0x", "0X", "@", 'b"')
+_NOTATIONS: tuple[str, ...] = ("hex:", "b64:", "text:", "typed:", "0x", "0X", "@", 'b"', '"')
 _NOTATIONS += ("(", "UUID(", "date(", "datetime(", "int(", "cache(", "redis(")
 _UUID_CHARACTERS = 36
 

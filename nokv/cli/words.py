@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from nokv.api.literal import format_literal, has_form, parse_literal, quote_bytes, quote_text
-from nokv.cli.argument_bytes import parse_bytes
+from nokv.cli.argument_bytes import decode_word
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.errors import UsageError
 
@@ -53,7 +53,7 @@ _JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
 _JSON_GOES_ON = re.compile(r'\{\s*"|\[\s*[{"]|.\s*\n')
 # A string or a bracket. Strings are matched so that the brackets inside them are skipped.
 _JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
-# Text that `nokv` cannot mistake for an option or for another notation, so that it needs no `text:`.
+# Text that `nokv` cannot mistake for an option or for another notation, so that it needs no quotes.
 _PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 _PUT = ("put", "set")
 JSON_TRIES_MAX = 16
@@ -103,7 +103,7 @@ class Token(NamedTuple):
             raise _ambiguous(text, "bytes", quote_bytes(parse_literal(text) if is_short_hex else b"\x00\xff"))
         if self.kind == "bare" and forms is not Forms.NONE:
             if has_form(text):
-                return parse_bytes(text, "value")
+                return decode_word(text)
             if text.startswith("@") and "\0" not in text and os.path.isfile(path := os.path.expanduser(text[1:])):
                 if forms is not Forms.ALL:
                     raise _ambiguous(text, "the contents of a file", file_word(text[1:]))
@@ -111,7 +111,7 @@ class Token(NamedTuple):
         return parse_literal(text)
 
     def argument(self, *, is_value: bool = False, forms: Forms = Forms.NAMED, prompt: bool = False) -> str:
-        """Return the argument of `nokv` that means the same as this key or value.
+        """Return the argument of `nokv` that means the same as this key or value, with --decode.
 
         A word that is certainly typed gets the prefix `typed:`. For any other typed word, the stored data decides,
         because scripts use words such as `(1,2)` as text. A key is certain at a `prompt`, or if it has a space or a
@@ -129,8 +129,8 @@ class Token(NamedTuple):
         is_decoded = forms is not Forms.NONE and text.startswith(("hex:", "b64:", "@", "0x", "0X"))
         is_bytes = is_decoded or text.startswith('b"')
         if is_bytes or not is_text(data):
-            return f"hex:{data.hex()}"
-        return data.decode() if _PLAIN.fullmatch(data) and not is_uuid(data.decode()) else f"text:{data.decode()}"
+            return f"hex:{data.hex()}" if data else 'b""'
+        return data.decode() if _PLAIN.fullmatch(data) and not is_uuid(data.decode()) else quote_text(data.decode())
 
     def key(self, *, forms: Forms = Forms.NAMED) -> bytes:
         """Return the word as a key. Unlike a value, a key may be typed."""

@@ -42,7 +42,7 @@ class ClusterTarget:
         if self.mode != "cluster":
             self.name = self.label = str(parse_address(text))  # without its password
 
-    def data(self) -> Store:
+    def data(self, *, write: bool = False) -> Store:
         data: Store = self._client
         return data
 
@@ -52,6 +52,9 @@ class ClusterTarget:
 
     def set_writable(self, writable: bool) -> None:
         """Do nothing. The session itself refuses writes until they are allowed."""
+
+    def unlock(self) -> None:
+        """Do nothing. A client holds no lock between its calls."""
 
     def stats(self) -> dict[str, object]:
         return {"client": self._client.stats()}

@@ -1,4 +1,7 @@
-"""A directory as the shell's target, opened with the embedded engine. It is read-only until writes are allowed."""
+"""A directory as the shell's target, opened with the embedded engine.
+
+Its lock keeps programs from opening it. So it is opened for writing only by a line that writes, and closed again
+as soon as the session waits for its user."""
 
 from __future__ import annotations
 
@@ -34,45 +37,51 @@ class DirectoryTarget:
         self.mode: str = read_mode(path, OsFiles()).mode
         self._writable = False
         self._db: nokv.DB | None = None
+        self._is_writer = False  # `_db` is open for writing
         self._opening = threading.RLock()  # completion reads on a thread of its own
 
-    def _open(self) -> nokv.DB:
-        """Return the open database. A reader catches up, and is reopened if the directory's mode has changed."""
+    def _open(self, *, write: bool = False) -> nokv.DB:
+        """Return the open database. A reader catches up, and is reopened to write or if the mode has changed."""
         with self._opening:
-            if self._db is not None and self._writable and self.mode == "standalone":
+            if self._db is not None and self._is_writer:
                 return self._db  # A writer needs no refresh.
 
             mode = read_mode(self.name, OsFiles()).mode
-            if self._db is not None and mode == self.mode:
+            write = write and self._writable and mode == "standalone"
+            if self._db is not None and mode == self.mode and not write:
                 self._db.refresh()
                 return self._db
 
             self.release()
-            writes = self._writable and mode == "standalone"
-            self._db = open_directory(self.name, write=writes, join=True)
-            if writes:
+            self._db = open_directory(self.name, write=write, join=True)
+            if write:
                 self._db.durability = "sync"
-            self.mode = mode
+            self.mode, self._is_writer = mode, write
             return self._db
 
-    def data(self) -> Store:
-        return self._open()
+    def data(self, *, write: bool = False) -> Store:
+        return self._open(write=write)
 
     def begin(self) -> Transaction:
-        return self._open().transaction(sync=True)
+        return self._open(write=True).transaction(sync=True)
 
     def set_writable(self, writable: bool) -> None:
-        """Reopen the directory for writing or reading. Raise Locked if another program has it open for writing."""
+        """Allow or forbid writes. Raise Locked if another program keeps the shell from writing now."""
         with self._opening:
             self.release()
             self._writable = writable
             try:
-                self._open()
+                self._open(write=writable)
             except Corruption as error:
                 note(f"warning  {error}")  # stay in write mode, which `repair` needs
             except BaseException:
                 self._writable = False
                 raise
+
+    def unlock(self) -> None:
+        with self._opening:
+            if self._is_writer:
+                self.release()
 
     def stats(self) -> dict[str, object]:
         return dict(self._open().stats())
@@ -110,7 +119,7 @@ class DirectoryTarget:
 
     def release(self) -> None:
         with self._opening:
-            db, self._db = self._db, None
+            db, self._db, self._is_writer = self._db, None, False
             if db is not None:
                 db.close()
 

@@ -90,7 +90,7 @@ def _run(
     elif not sys.stdin.isatty():
         # Errors in a redirected file need a line number. A program that pipes its commands does not.
         name = "standard input" if stat.S_ISREG(os.fstat(sys.stdin.fileno()).st_mode) else ""
-        lines = piped_lines(session.expect_changes)
+        lines = piped_lines(session)
     else:
         from nokv_shell.terminal import interact
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import codecs
 import io
+import select
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 __all__ = ["piped_lines", "read_script", "report", "run_lines"]
 
 WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # the byte-order marks with which UTF-16 begins
+IDLE_S = 0.1
+"""A session rests if its pipe stays empty for this long. A program that sends line after line is quicker."""
 
 
 def report(error: NoKVError, where: str = "", cause: str = "") -> None:
@@ -72,23 +75,24 @@ def read_script(path: str) -> list[str]:
 
 
 class _WatchedInput(io.FileIO):
-    """Standard input, which calls `arrived` after each read from the system."""
+    """Standard input, which tells the session when it has to wait, and when more has arrived."""
 
-    def __init__(self, arrived: Callable[[], None]) -> None:
+    def __init__(self, session: Session) -> None:
         super().__init__(sys.stdin.fileno(), closefd=False)
-        self._arrived = arrived
+        self._session = session
 
     def readinto(self, buffer: WriteableBuffer, /) -> int | None:
+        is_readable, _, _ = select.select([self], [], [], IDLE_S)
+        if not is_readable:
+            self._session.rest()
         size = super().readinto(buffer)
-        self._arrived()
+        self._session.expect_changes()
         return size
 
 
-def piped_lines(arrived: Callable[[], None]) -> Iterator[str]:
-    """Yield each line of standard input as soon as it arrives, because the writer may be waiting for the result.
-
-    `arrived` is called before the first of the lines that were read together."""
-    stream = io.BufferedReader(_WatchedInput(arrived))
+def piped_lines(session: Session) -> Iterator[str]:
+    """Yield each line of standard input as soon as it arrives, because the writer may be waiting for the result."""
+    stream = io.BufferedReader(_WatchedInput(session))
     for number, line in enumerate(stream, 1):
         # UTF-16 cannot be split into lines as bytes, so it is read whole.
         if number == 1 and line.startswith(WIDE_MARKS):

@@ -132,13 +132,19 @@ class Session:
         """Make the next line see all that other programs have written so far."""
         self._refreshed = None
 
-    def _store(self) -> Store:
+    def rest(self) -> None:
+        """Let other programs write while the session waits for its next line, unless a transaction is open."""
+        if self.transaction is None:
+            self.expect_changes()
+            self.target.unlock()
+
+    def _store(self, *, write: bool) -> Store:
         """Return the open database, which has all that was written before the current line was read.
 
         Catching up with a directory's writer costs far more than a get, so lines that were read together share that."""
         now = time.monotonic()
-        if self._refreshed is None or not self.reads_ahead or now >= self._refreshed[1]:
-            self._refreshed = self.target.data(), now + REFRESH_S
+        if write or self._refreshed is None or not self.reads_ahead or now >= self._refreshed[1]:
+            self._refreshed = self.target.data(write=write), now + REFRESH_S
         return self._refreshed[0]
 
     def close(self) -> None:
@@ -265,6 +271,11 @@ class Session:
             if command.inner.name in OWN:
                 raise UsageError(f"{command.inner.name} cannot be watched")
             return [*words, *command.inner.path, *self._words(command.inner)]
+        if "--decode" in command.options:
+            if "--decode" in command.given:  # This is also the name of --text.
+                hint = 'write bytes as b"\\x00", and put text that looks like another form in quotes'
+                raise UsageError("--decode and --text are for the arguments of nokv, not for the shell", hint=hint)
+            words.append("--decode")
         if command.path and not names_target(command):
             words += self.target.naming(command)
         elif command.path and self._calls_own_cluster(command):
@@ -299,7 +310,7 @@ class Session:
         store = None
         writes = command.name in WRITES and "--dry-run" not in command.given
         if _uses_open_store(command):
-            store = self._store()
+            store = self._store(write=writes)
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()

@@ -42,8 +42,10 @@ class Target(Protocol):
     label: str  # as the user wrote it
     mode: str
 
-    def data(self) -> Store:
-        """Return the open database, up to date with the writes of other processes. Thread-safe."""
+    def data(self, *, write: bool = False) -> Store:
+        """Return the open database, up to date with the writes of other processes. Thread-safe.
+
+        Only one that was asked for with `write` is certain to take writes."""
         ...
 
     def begin(self) -> Transaction: ...
@@ -66,6 +68,10 @@ class Target(Protocol):
 
     def certificate(self, command: Command) -> list[str]:
         """Return the option that gives `command` this target's certificate, if there is one and the line has none."""
+        ...
+
+    def unlock(self) -> None:
+        """Give up any lock that keeps another program from writing. The caller has no open transaction."""
         ...
 
     def release(self) -> None:

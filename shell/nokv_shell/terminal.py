@@ -186,6 +186,7 @@ def interact(session: Session) -> int:
         if session.target is not target:  # each has its own history
             target, prompt = session.target, make_prompt(session)
         try:
+            _rest(session)
             goes_on = _run_typed(session, prompt.prompt())
         except KeyboardInterrupt:
             continue  # Ctrl-C drops the line
@@ -196,6 +197,14 @@ def interact(session: Session) -> int:
                 return 0
             note("warning  a transaction is open: commit it, or exit again to discard it")
         warned = not goes_on
+
+
+def _rest(session: Session) -> None:
+    """Give up the directory's lock. If closing it fails, as on a full disk, say so and keep the prompt."""
+    try:
+        session.rest()
+    except NoKVError as error:
+        report(error)
 
 
 def _run_typed(session: Session, typed: str) -> bool:

@@ -140,7 +140,7 @@ cdef inline bint _may_mislead(bytes word) noexcept:
     if first == c'0':
         return _begins(word, b"0x") or _begins(word, b"0X")
     if first == c'h' or first == c'b' or first == c't':
-        return _begins(word, b"hex:") or _begins(word, b"b64:") or _begins(word, b"text:")
+        return _begins(word, b"hex:") or _begins(word, b"b64:") or _begins(word, b"text:") or _begins(word, b"typed:")
     return _is_one_of(first, "$@-#[{")
 
 

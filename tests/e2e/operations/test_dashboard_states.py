@@ -106,8 +106,8 @@ def test_the_search_finds_the_region_that_holds_a_key(page: Page) -> None:
         ]:
             page.get_by_label("Find regions").fill(text)
             expect(page.locator("tbody th")).to_have_text(list(regions))
-        page.get_by_label("Find regions").fill("hex:zz")
-        expect(page.locator("#regions .empty")).to_contain_text("write text:hex:zz")
+        page.get_by_label("Find regions").fill("0xzz")
+        expect(page.locator("#regions .empty")).to_contain_text("is not hexadecimal")
 
 
 @pytest.mark.long(ci=True)

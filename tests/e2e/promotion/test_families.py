@@ -76,7 +76,7 @@ def test_three_families_are_promoted_replicated_and_collapsed(tmp_path: Path, mo
         ok("region", "check", "--dir", "c")
         use_blocking_client(cluster, wanted)
         assert ok("get", "001", "--family", "users", "--dir", "c").strip() == "users"
-        assert ok("get", "hex:" + (RESERVED + b"\0\0\0\x11").hex(), "--dir", "c").strip() == "reserved"
+        assert ok("get", "hex:" + (RESERVED + b"\0\0\0\x11").hex(), "--decode", "--dir", "c").strip() == "reserved"
         cluster.kill("store-1")  # from here on, only what was replicated can be read
         assert digest("--dir", "c") == before
 

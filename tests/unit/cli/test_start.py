@@ -18,7 +18,22 @@ from nokv.cluster import keytext
 
 UUID = "f5b16522-4a58-4791-9f6a-f1d8303e61cd"
 ANSWERED = ["user:1", "a/b.c-d_e", "17", UUID, "ada@example.org", "é (x)", "a=b", "long"]
-LEFT = ["hex:61", "b64:YQ==", "text:a", "typed:a", "0x61", "int(5)", '("a",)', 'b"a"', "@a", "-a", "a*", "\udcffR", ""]
+LEFT = [
+    "hex:61",
+    "b64:YQ==",
+    "text:a",
+    "typed:a",
+    "0x61",
+    "int(5)",
+    '("a",)',
+    'b"a"',
+    '"a"',
+    "@a",
+    "-a",
+    "a*",
+    "\udcffR",
+    "",
+]
 
 
 def value_of(key):

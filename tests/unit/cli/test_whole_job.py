@@ -63,14 +63,61 @@ def test_an_ambiguous_argument_is_refused_with_the_form_for_its_text(word):
     Path("config").write_text("password")
     for words in (["put", "k", word], ["put", word, "v"], ["get", word], ["del", word], ["scan", "--start", word]):
         refused = call(*words, *AT)
-        assert refused.returncode == 2 and f"text:{word}" in refused.stderr
+        assert refused.returncode == 2 and "--text" in refused.stderr
     for step in (f"put k {word}", f"expect k {word}", f"del {word}"):
         refused = call("txn", step, *AT)
         assert refused.returncode == 2 and f'"{word}"' in refused.stderr
     assert stored() == {}
-    ok("put", "a", f"text:{word}", *AT)
+    ok("put", "a", word, "--text", *AT)
     ok("txn", f'put b "{word}"', 'put c @"config"', "put d @nobody", *AT)
     assert stored() == {b"a": word.encode(), b"b": word.encode(), b"c": b"password", b"d": b"@nobody"}
+
+
+@pytest.mark.parametrize("word", ["text:42", "hex:3432", "b64:NDI=", 'b"42"', '"42"', 'typed:"42"'])
+def test_a_word_in_another_notation_changes_no_other_key(word):
+    fill({b"42": b"customer", word.encode(): b"draft"})
+    for command in (["del"], ["get"], ["expire", "1ms"], ["put", "new"], ["count"], ["del", "--prefix"]):
+        words = [*command, word] if command[-1] == "--prefix" else [command[0], word, *command[1:]]
+        refused = call(*words, *AT)
+        assert refused.returncode == 2 and "--text" in refused.stderr and "--decode" in refused.stderr
+    ok("del", word, "--text", *AT)
+    assert stored() == {b"42": b"customer"}
+
+
+def test_del_takes_every_line_of_keys():
+    keys = [
+        b"a b",
+        b"text:42",
+        b"hex:red",
+        b"hex:00",
+        b"typed:int(5)",
+        b"(1,2)",
+        b"\xff\0",
+        b"-x",
+        b"@a",
+        b'"q"',
+        b"a\n",
+    ]
+    fill(dict.fromkeys(keys, b"1"))
+    lines = ok("keys", *AT).splitlines()
+    fill({b"42": b"1", b"q": b"1"})
+    for line in lines:
+        ok("del", "--decode", line, *AT)
+    assert stored().keys() == {b"42", b"q"}
+
+
+def test_a_value_in_quotes_is_text():
+    ok("put", "name", '"Ada"', *AT)
+    assert stored() == {b"name": b'"Ada"'}
+
+
+@pytest.mark.long(ci=True)
+def test_a_dash_as_text_is_refused_beside_input():
+    Path("lines").write_text("a -\n")
+    assert sh(f"{NOKV} put @k - --text --db data < lines").returncode == 2
+    assert sh(f"cat lines | {NOKV} put @k - --text --db data").returncode == 2
+    assert sh(f'while read k v; do {NOKV} put --text "$k" "$v" --db data || exit; done < lines').returncode == 0
+    assert stored() == {b"a": b"-"}
 
 
 @pytest.mark.long(ci=True)

@@ -45,7 +45,7 @@ def data(tmp_path, monkeypatch):
 
 
 def family_of(shell):
-    return shell.session.target.data().family("f")
+    return shell.session.target.data(write=True).family("f")
 
 
 def answer(monkeypatch, text):

@@ -113,7 +113,7 @@ def test_a_transaction_spans_families(script):
         assert (script("count --family orders"), script("count")) == counts
     for line in ("begin", "get a --family orders", "put b 1"):
         script(line)
-    script.session.target.data().family("orders").put(b"a", b"2")
+    script.session.target.data(write=True).family("orders").put(b"a", b"2")
     with pytest.raises(Conflict):
         script("commit")
     assert stored() == {}

@@ -68,13 +68,6 @@ def _in_this_process(words, sink, *, reads_input, interactive):
         return call(*words).returncode
 
 
-def _argument(printed):
-    """Return a printed word as an argument of `nokv`, which takes quotes and its own forms literally only if told."""
-    if printed.startswith('"'):
-        return f"typed:{printed}"
-    return f"text:{printed}" if printed.startswith(("hex:", "b64:", "text:")) else printed
-
-
 @contextmanager
 def running(route, rows):
     """Store the rows in a new directory. Yield a function that runs a command, and returns None if that is refused."""
@@ -84,7 +77,8 @@ def running(route, rows):
             if route != "nokv":
                 return shell(" ".join([command, *printed, "--family", "f"]))
             where = ["--family", "f", *([] if command.startswith("copy") else ["--db", "data"])]
-            done = call(*command.split(), *map(_argument, printed), *where)
+            notation = [] if command == "txn" else ["--decode"]
+            done = call(*command.split(), *printed, *notation, *where)
             return None if done.returncode else done.stdout
         except NoKVError:
             return None

@@ -147,7 +147,7 @@ def test_lines_that_were_read_together_share_a_refresh_and_later_ones_see_later_
         session.reads_ahead = True
         pipe.write(b"get k\nget k\ncount\nget k\n")
         try:
-            assert run_lines(session, piped_lines(session.expect_changes)) == 0
+            assert run_lines(session, piped_lines(session)) == 0
         finally:
             session.close()
     assert said == ["0", "0", "1", "3", "4"]

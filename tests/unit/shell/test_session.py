@@ -23,7 +23,7 @@ from prompt_toolkit.output import DummyOutput
 
 import nokv
 from nokv.api.literal import format_literal
-from nokv.cli.argument_bytes import parse_bytes
+from nokv.cli.argument_bytes import Notation, parse_bytes
 from nokv.cli.main import COMMANDS, run
 from nokv.cli.tree import every_command
 from nokv.cli.words import Forms, commands_of, is_complete, readable
@@ -71,7 +71,7 @@ def stored() -> dict[bytes, bytes]:
         return dict(db.scan())
 
 
-PIECES = [*"[]{}\"'|>@-, 1:#\\", "hex:", "b64:", "text:", "0x", "ab", "AP8=", '{"a": 1}']
+PIECES = [*"[]{}\"'|>@-, 1:#\\", "hex:", "b64:", "text:", "typed:", "(1)", "0x", "ab", "AP8=", '{"a": 1}']
 BYTES = st.binary(max_size=40) | st.lists(st.sampled_from(PIECES), max_size=4).map(
     lambda parts: "".join(parts).encode()
 )
@@ -82,14 +82,14 @@ def test_what_is_printed_can_be_typed(key: bytes, value: bytes) -> None:
     for shown in (format_literal, readable):
         command = parse(f"put {shown(key)} {shown(value)}")
         assert command is not None
-        assert [parse_bytes(word, "word") for word in command.words()] == [key, value]
+        assert [parse_bytes(word, "key", Notation.ENCODED) for word in command.words()] == [key, value]
 
 
 @pytest.mark.parametrize("word", ["hex:00ff", "b64:AP8=", 'b"\\x00"', "text:@file", '{"a": [1, "} | b"]}'])
 def test_both_programs_read_a_value_alike(shell: Shell, word: str) -> None:
     Path("file").write_bytes(b"\xff\n")
     shell(f"put k {word}")
-    assert stored() == {b"k": parse_bytes(word, "value")}
+    assert stored() == {b"k": parse_bytes(word, "value", Notation.ENCODED)}
 
 
 @pytest.mark.parametrize(("word", "decoded"), [("0x00ff", b"\0\xff"), ("@file", b"\xff\n")])
@@ -284,7 +284,7 @@ def test_a_script_never_commits_half_a_transaction(shell: Shell, rest: list[str]
 
 
 def test_scans_stream_into_programs_and_files(shell: Shell) -> None:
-    shell.session.target.data().put_many([(b"%05d" % n, b"v" * 200) for n in range(5000)])
+    shell.session.target.data(write=True).put_many([(b"%05d" % n, b"v" * 200) for n in range(5000)])
     shell("scan | head -1 > first")
     shell("scan --keys > 'all keys'")
     shell("put raw hex:ff00")
@@ -481,3 +481,33 @@ def test_a_redirection_refuses_a_name_that_stands_for_another_format(shell: Shel
     assert not list(Path().glob("a.*"))
     for line in ("scan > a.txt", "scan --output jsonl > a.jsonl", "get a --raw > a.zip"):
         shell(line)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_resting_session_holds_no_lock_outside_a_transaction(shell, shared):
+    shell("\\writemode on")
+    shell("begin")
+    shell("put state closed")
+    shell.session.rest()
+    with pytest.raises(nokv.Locked):
+        nokv.open("data", shared=shared)
+    shell("commit")
+    shell.session.rest()
+    with nokv.open("data", shared=shared) as service:
+        assert service[b"state"] == b"closed"
+        service[b"state"] = b"reopened"
+        assert shell("get state") == "reopened\n"
+        if shared:
+            shell("put state solved")
+        else:
+            with pytest.raises(nokv.Locked):
+                shell("put state solved")
+        shell.session.rest()
+    shell("put state archived")
+    assert shell("get state") == "archived\n"
+
+
+def test_the_options_for_the_notation_of_arguments_are_refused(shell):
+    for option in ("--text", "--decode"):
+        with pytest.raises(nokv.UsageError, match="not for the shell"):
+            shell(f"get a {option}")

@@ -8,7 +8,7 @@ import click
 
 from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option, run_repair
 from nokv.cli.main import LazyGroup
-from nokv.cli.notation import typed_option
+from nokv.cli.notation import notation_options
 from nokv.cli.options import wait_option
 from nokv.cli.output import bound, counted, emit, output_option
 from nokv.cli.progress import ProgressLine
@@ -59,7 +59,7 @@ def region() -> None:
 )
 @routes_wait_option
 @family_option
-@typed_option
+@notation_options
 @output_option
 def split(
     coordinators: list[str], key: str | None, family: str | None, region_id: int | None, wait_s: float, output: str
@@ -107,7 +107,7 @@ def _range_text(row: RegionRow) -> str:
 )
 @routes_wait_option
 @family_option
-@typed_option
+@notation_options
 @output_option
 def merge(
     coordinators: list[str],

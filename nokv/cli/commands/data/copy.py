@@ -15,7 +15,7 @@ import click
 
 from nokv.cli.confirm import ask_name, confirm_option
 from nokv.cli.locations import resolve_target
-from nokv.cli.notation import key_text, key_word, typed_option
+from nokv.cli.notation import key_text, key_word, notation_options
 from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
@@ -61,7 +61,7 @@ class _Options:
     "--from-tls-dir", type=click.Path(), help="Certificate directory for FROM.  [default for nokv://: --tls-dir]"
 )
 @click.option("--to-tls-dir", type=click.Path(), help="Certificate directory for TO.  [default for nokv://: --tls-dir]")
-@typed_option
+@notation_options
 @tls_option
 @click.option(
     "--timeout", "timeout_s", type=float, default=30.0, show_default=True, help="Seconds to wait for each request."

@@ -14,7 +14,7 @@ import click
 
 from nokv.cli.editable import from_editable, to_editable
 from nokv.cli.host import Data
-from nokv.cli.notation import any_shape_option, key_text, typed_choice, typed_option
+from nokv.cli.notation import any_shape_option, key_text, notation_options, typed_choice
 from nokv.cli.selection import select
 from nokv.cli.shapes import JSON_SHAPES, value_shape
 from nokv.cli.streams import output_descriptor
@@ -28,7 +28,7 @@ __all__ = ["edit"]
 @click.argument("key")
 @target_options
 @any_shape_option
-@typed_option
+@notation_options
 @timeout_option
 def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
     """Open the value of KEY in $EDITOR, and store the result with the same shape and expiry.

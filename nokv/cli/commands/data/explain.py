@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from nokv.cli.main import LazyGroup
-from nokv.cli.notation import typed_option
+from nokv.cli.notation import notation_options
 from nokv.cli.output import counted, duration_text, emit, output_option, table
 from nokv.cli.selection import locate
 from nokv.cli.target import Target, current_admin, target_options
@@ -29,7 +29,7 @@ def explain() -> None:
 @click.argument("key")
 @target_options
 @click.option("--timeout", "timeout_s", type=click.FloatRange(0.1), default=5.0, help="Seconds to wait for a leader.")
-@typed_option
+@notation_options
 @output_option
 def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     """Read KEY once and show how long each step took.

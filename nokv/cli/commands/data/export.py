@@ -10,7 +10,7 @@ import click
 from nokv.backup.transfer.bulk import BulkRows
 from nokv.backup.transfer.destination import check_format, promised_format, writing
 from nokv.backup.transfer.rows import KIND_NAMES, CellEncoder, Row, kind_of, write_rows
-from nokv.cli.notation import typed_option
+from nokv.cli.notation import notation_options
 from nokv.cli.output import counted, note
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import select
@@ -41,7 +41,7 @@ __all__ = ["export"]
     is_flag=True,
     help="Write the text of every CSV cell as it is stored. A spreadsheet may then evaluate it as a formula.",
 )
-@typed_option
+@notation_options
 @timeout_option
 def export(
     file: str,

@@ -31,8 +31,8 @@ from nokv.cli.notation import (
     key_formatter,
     key_text,
     key_word,
+    notation_options,
     typed_choice,
-    typed_option,
     value_text,
     value_word,
 )
@@ -96,13 +96,13 @@ def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
 @click.argument("key", nargs=-1, required=True, callback=_no_pasted_option)
 @target_options
 @click.option("--raw", is_flag=True, help="Write the exact bytes of the value, without a trailing newline.")
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, output: str) -> None:
     """Print the value of KEY. The exit code is 3 if the key does not exist.
 
-    KEY may be text, hex:..., b64:..., or a typed key such as ("ada", 450). Several keys are read from one
+    KEY is text, or a typed key such as ("ada", 450). For bytes, give --decode. Several keys are read from one
     snapshot, and each is printed with its value.
     """
     if len(key) > 1:
@@ -137,7 +137,7 @@ def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, outpu
 @click.command()
 @click.argument("key", nargs=-1, required=True, callback=_no_pasted_option)
 @target_options
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) -> int:
@@ -166,7 +166,7 @@ def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) 
 @click.option("--keep-ttl", is_flag=True, help="Keep the expiry of the previous value.")
 @any_shape_option
 @dry_run_option
-@typed_option
+@notation_options
 @timeout_option
 def put(
     key: str,
@@ -180,8 +180,8 @@ def put(
 ) -> None:
     """Store VALUE under KEY. The write is durable when the command returns.
 
-    Both may be text, hex:... or b64:.... After text:, the rest is taken literally, which text that begins with 0x or @
-    needs. A VALUE of - is read from standard input, so `- < FILE` stores a file. Without --ttl or --keep-ttl the key
+    Both are text. For bytes, give --decode, and write hex:00ff or b"\\x00\\xff". Text that looks like such a form needs
+    --text. A VALUE of - is read from standard input, so `- < FILE` stores a file. Without --ttl or --keep-ttl the key
     never expires. At the shell's prompt, the command asks first if several rows around it have a shape that this one
     lacks, such as int(450) or JSON.
     """
@@ -214,7 +214,7 @@ def _remaining_ms(data: Data, key: bytes) -> int | None:
 @click.option("--start", metavar="KEY", help="Delete every key from this one on, instead of the named keys.")
 @click.option("--end", metavar="KEY", help="Delete every key before this one, instead of the named keys.")
 @dry_run_option
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def delete(
@@ -320,7 +320,7 @@ def _dry_run_text(db: Data, wanted: list[bytes]) -> str:
 @click.command()
 @click.argument("key")
 @target_options
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def ttl(key: str, target: Target, timeout_s: float, output: str) -> None:
@@ -339,7 +339,7 @@ def ttl(key: str, target: Target, timeout_s: float, output: str) -> None:
 @click.argument("key")
 @click.argument("duration")
 @target_options
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def expire(key: str, duration: str, target: Target, timeout_s: float, output: str) -> None:
@@ -402,7 +402,7 @@ def _bounds(
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @limit_option("keys", 100)
 @click.option("--keys-only", "--keys", is_flag=True, help="Print the keys without their values.")
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def scan(
@@ -421,7 +421,7 @@ def scan(
 @click.argument("pattern", default="*", metavar="[PATTERN]")
 @target_options
 @limit_option("keys", 100)
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str) -> None:
@@ -495,7 +495,7 @@ def _print_literals(pairs: Iterator[tuple[bytes, bytes]], limit: int, *, keys_on
 @click.command()
 @target_options
 @range_options
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def count(target: Target, timeout_s: float, output: str, **where: str | None) -> None:
@@ -517,7 +517,7 @@ def count(target: Target, timeout_s: float, output: str, **where: str | None) ->
 @click.option(
     "--timeout", "timeout_s", type=float, default=3600.0, show_default=True, help="Seconds to wait for a cluster."
 )
-@typed_option
+@notation_options
 @output_option
 def compact(target: Target, start: str | None, end: str | None, timeout_s: float, output: str) -> None:
     """Rewrite the tables without deleted, overwritten and expired values, to free disk space.

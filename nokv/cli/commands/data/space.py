@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from nokv.cli.layout import columns, width_of
-from nokv.cli.notation import key_formatter, key_word, typed_option
+from nokv.cli.notation import key_formatter, key_word, notation_options
 from nokv.cli.output import emit, limit_option, note, output_option, size_text, table, terminal_limit
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
@@ -58,7 +58,7 @@ def families(target: Target, exact: bool, timeout_s: float, output: str) -> None
 @target_options
 @exact_option
 @limit_option("prefixes for each family", 10)
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, output: str) -> None:

@@ -12,7 +12,7 @@ from functools import partial
 import click
 
 from nokv.api import Change, Watcher
-from nokv.cli.notation import key_fields, key_formatter, typed_option, value_text
+from nokv.cli.notation import key_fields, key_formatter, notation_options, value_text
 from nokv.cli.output import json_text, note, output_option
 from nokv.cli.selection import select
 from nokv.cli.target import Target, target_options, timeout_option
@@ -30,7 +30,7 @@ VALUE_BYTES_MAX = 200
 @click.argument("prefix", metavar="[PREFIX]", default="")
 @target_options
 @click.option("--limit", type=click.IntRange(0), default=0, help="Exit after this many changes.")
-@typed_option
+@notation_options
 @timeout_option
 @output_option
 def tail(prefix: str, target: Target, limit: int, timeout_s: float, output: str) -> None:
