@@ -80,7 +80,7 @@ class ObjectStorage:
         # 1. Collect the settings of this kind of bucket.
         given |= options or {}
         if self.name.startswith("s3:"):
-            settings = s3_settings(given, os.environ)
+            settings = s3_settings(given)
         elif self.name.startswith("az:"):
             settings = azure_settings(given, os.environ)
         else:

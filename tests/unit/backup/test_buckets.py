@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import os
 import random
 import shlex
 import signal
@@ -166,18 +165,22 @@ def test_the_order_of_settings(tmp_path, monkeypatch):
     keys = {"AWS_ACCESS_KEY_ID": "from-variables", "AWS_SECRET_ACCESS_KEY": "s", "AWS_SESSION_TOKEN": "t"}
 
     def seen(options, **variables):
-        found = s3_settings(options, files | variables)
-        credentials = found.credentials() if found.credentials else {}
+        with monkeypatch.context() as environment:
+            for name, value in (dict.fromkeys(keys, "") | files | variables).items():
+                environment.setenv(name, value)
+            found = s3_settings(options)
+            credentials = found.credentials() if found.credentials else {}
         return found.endpoint[-1:], found.config["region"], credentials.get("access_key_id"), credentials.get("token")
 
-    assert seen({}) == ("", "r0", None, None)
+    assert seen({}, AWS_SKIP_SIGNATURE="true") == ("", "r0", None, None)
+    assert seen({}, AWS_PROFILE="", **keys) == ("", "r0", "from-variables", "t")
     assert seen({}, AWS_PROFILE="a") == seen({"profile": "a"}, **keys) == ("1", "r1", "from-a", None)
     endpoints = {"AWS_ENDPOINT_URL_S3": "http://127.0.0.1:2", "AWS_ENDPOINT_URL": "http://127.0.0.1:3"}
     assert seen({}, AWS_PROFILE="a", AWS_REGION="r2", **endpoints, **keys) == ("2", "r2", "from-variables", "t")
     for variables, says in (
         ({"AWS_PROFILE": "missing"}, "no profile"),
         ({"AWS_PROFILE": "bare"}, "has no credentials"),
-        ({"AWS_EC2_METADATA_DISABLED": "true"}, "no credentials"),
+        ({}, "no credentials"),
         ({"AWS_ACCESS_KEY_ID": "alone"}, "only one"),
         (keys | {"AWS_SESSION_TOKEN": "t\n"}, "line break"),
         ({"AWS_REGION": "eu west"}, "region"),
@@ -186,6 +189,32 @@ def test_the_order_of_settings(tmp_path, monkeypatch):
     ):
         with pytest.raises(nokv.UsageError, match=says):
             seen({}, **variables)
+
+
+@pytest.mark.parametrize("has_profile", [False, True])
+@pytest.mark.parametrize("token", ["AWS_CONTAINER_AUTHORIZATION_TOKEN", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"])
+def test_requests_are_signed_as_boto3_would_sign_them(bucket, data, tmp_path, monkeypatch, token, has_profile):
+    if has_profile:
+        (tmp_path / "aws-credentials").write_text("[default]\naws_access_key_id = profile\naws_secret_access_key = s\n")
+    (tmp_path / "token").write_text("t")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "")
+    monkeypatch.setenv("AWS_METADATA_ENDPOINT", bucket.endpoint)  # obstore's name for the service of an instance
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{bucket.endpoint}/container/role")
+    monkeypatch.setenv(token, str(tmp_path / "token"))
+    signers = set()
+
+    def answer(request):
+        if not request.path.endswith("/container/role"):
+            signers.add(request.headers.get("Authorization", "").partition("Credential=")[2].partition("/")[0])
+            return False
+        role = {"AccessKeyId": "role", "SecretAccessKey": "s", "Token": "t", "Expiration": "2999-01-01T00:00:00Z"}
+        request.reply(200, json.dumps(role).encode())
+        return True
+
+    bucket.fault = answer
+    create_from_open_directory(data, bucket.url)
+    assert signers == {"profile" if has_profile else "role"}
 
 
 def test_the_order_of_azures_settings():
@@ -293,7 +322,7 @@ def test_a_malformed_file_of_credentials_is_not_quoted(tmp_path, monkeypatch):
     own_aws_settings(monkeypatch, tmp_path)
     (tmp_path / "aws-credentials").write_text("aws_secret_access_key = hush\n")
     with pytest.raises(nokv.UsageError, match="aws-credentials is malformed") as caught:
-        s3_settings({"profile": "a"}, os.environ)
+        s3_settings({"profile": "a"})
     assert "hush" not in str(caught.value)
 
 
