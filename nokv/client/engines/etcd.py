@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 from nokv._ext.base.batch import expiry_after
@@ -29,6 +31,18 @@ LEASES_MAX = 100_000
 REVISION_MAX = (1 << 63) - 1
 OPEN = b"\0"
 """etcd's marker for an open bound. As a key it is the first key, and as a range end it means "to the last key"."""
+SAME_EXPIRY_MS = 100
+"""A key keeps its lease if a transaction writes it with an expiry that is this close to the one that it has read."""
+NESTED_OPERATIONS = 64
+"""The size of a nested transaction. etcd allows it as many operations as the enclosing one has left of its limit."""
+
+
+class _Revision(Hold):
+    """A revision to read at, with the leases of the keys whose expiries a transaction has read there."""
+
+    def __init__(self, revision: int) -> None:
+        super().__init__(revision, now_ms())
+        self.leases: dict[bytes, tuple[int, int]] = {}  # key -> its lease, and the Unix time in milliseconds of its end
 
 
 class EtcdBackend(EngineBackend):
@@ -65,7 +79,7 @@ class EtcdBackend(EngineBackend):
             # it from its own state, which may be old. One that is nested in another goes through Raft.
             nested = pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest())])
             answer = await self._ask("Txn", nested, deadline)
-        return Hold(answer.header.revision, now_ms())
+        return _Revision(answer.header.revision)
 
     async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
         records, revision = await self._records(keys, read_ts, deadline)
@@ -100,6 +114,19 @@ class EtcdBackend(EngineBackend):
         """Return a key's version: the revision of its last write if versions are unique, or else etcd's count."""
         return record.mod_revision if self.unique_versions else record.version
 
+    async def expiries_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        """Return the expiries of keys, and note their leases for the commit.
+
+        etcd tells the end of a lease only to the second. A new lease for each write would move the expiry each time."""
+        expiries = {}
+        for key in filter(None, keys):
+            records, _ = await self._records([key], hold.timestamp, deadline, keys_only=True)
+            for lease in (record.lease for record in records if record.lease):
+                expiries[key] = (await self._lease_ends({lease}, hold.timestamp))[lease]
+                if isinstance(hold, _Revision):
+                    hold.leases[key] = lease, expiries[key]
+        return expiries
+
     async def _lease_ends(self, leases: set[int], timestamp: int) -> Mapping[int, int]:
         """Return when each lease ends.
 
@@ -125,22 +152,19 @@ class EtcdBackend(EngineBackend):
     async def commit(self, commit: Commit, deadline: float) -> None:
         """Commit with one etcd transaction, on the condition that what was read is as it was in the snapshot."""
         self._check(commit.writes, commit.expiries)
-        writes, cleared = dict(commit.writes), []
+        writes = list(dict(commit.writes).items())
         try:
             conditions = await self._conditions(commit, deadline)
-            for low, high in commit.cleared:
-                if high != OPEN and any(low <= key and (not high or key < high) for key, _ in commit.writes):
-                    # etcd refuses a put into a range that the same transaction deletes. So the keys of the snapshot
-                    # are deleted one by one, on the condition that the range has got no others.
-                    writes = dict.fromkeys(await self._keys_in(low, high, commit.hold)) | writes
-                    conditions.append(_none_after(low, high, commit.hold, pb.Compare.CREATE))
-                else:
-                    cleared.append((low, high))
         except PreconditionFailed:
             raise Conflict("etcd was compacted since this transaction began", hint=RUN_AGAIN) from None
 
+        # etcd refuses a put into a range that the same transaction deletes, so only the gaps between puts are deleted.
+        put_keys = sorted(key for key, value in writes if value is not None) if commit.cleared else []
+        cleared = [gap for low, high in commit.cleared for gap in _gaps(low, high, put_keys)]
         try:
-            answer = await self._write_if(conditions, list(writes.items()), commit.expiries, deadline, cleared=cleared)
+            answer = await self._write_if(
+                conditions, writes, commit.expiries, deadline, cleared=cleared, kept_leases=_kept_leases(commit)
+            )
         except NotSupported as error:
             if commit.reads and len(writes) <= self.group_keys < len(conditions):
                 raise NotSupported(
@@ -163,7 +187,7 @@ class EtcdBackend(EngineBackend):
             # One condition finds every put into a scanned range. A deleted key leaves no trace, so each key that the
             # range had needs its own.
             for low, high in (read.bounds for read in commit.reads.ranges if not read.is_empty and read.high != OPEN):
-                conditions.append(_none_after(low, high, commit.hold, pb.Compare.MOD))
+                conditions.append(_none_after(low, high, commit.hold))
                 keys += await self._keys_in(low, high, commit.hold)
 
         # Each key must still have the revision that it had in the snapshot, which is 0 for a missing key.
@@ -204,10 +228,12 @@ class EtcdBackend(EngineBackend):
         deadline: float,
         *,
         cleared: Sequence[KeyRange] = (),
+        kept_leases: Mapping[bytes, int] | None = None,
     ) -> pb.TxnResponse:
         """Delete the ranges `cleared` and apply the writes in one etcd transaction, if all conditions hold.
 
-        Otherwise the answer has the current records of the keys that have conditions of their own.
+        Otherwise the answer has the current records of the keys that have conditions of their own. A key in
+        `kept_leases` is put with that lease.
         """
         deletes = [
             pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=low or OPEN, range_end=high or OPEN))
@@ -215,17 +241,27 @@ class EtcdBackend(EngineBackend):
             if high != OPEN  # Only the empty key is below that, and etcd would take it for no bound.
         ]
 
+        kept = dict(kept_leases or {})
+
+        async def operation(key: bytes, value: bytes | None) -> pb.RequestOp:
+            if value is not None and key in kept:
+                return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=kept[key]))
+            return await self._operation(key, value, expiries.get(key), deadline)
+
         async def attempt() -> Any:
-            operations = [await self._operation(key, value, expiries.get(key), deadline) for key, value in writes]
+            operations = deletes + [await operation(key, value) for key, value in writes]
+            if deletes and len(operations) > self.group_keys:  # The gaps must not count against the limit on writes.
+                operations = _nested(operations, self.group_keys - len(conditions))
             request = pb.TxnRequest(
                 compare=conditions,
-                success=deletes + operations,
+                success=operations,
                 failure=[_read(condition.key, keys_only=True) for condition in conditions if not condition.range_end],
             )
             try:
                 return await self._members.attempt("Txn", request, deadline, write=True)
             except NotFound as error:  # another client has revoked one of our leases
                 self._granted.clear()
+                kept.clear()
                 raise Again(error) from None
             except NotSupported as error:
                 first_key, _ = (writes or cleared)[0]
@@ -254,14 +290,43 @@ class EtcdBackend(EngineBackend):
         return self._granted[second]
 
 
-def _none_after(low: bytes, high: bytes, hold: Hold, target: pb.Compare.CompareTarget) -> pb.Compare:
-    """Return the condition that no key of [low, high) was created or modified, as `target` says, after `hold`."""
-    condition = pb.Compare(key=low or OPEN, range_end=high or OPEN, target=target, result=pb.Compare.LESS)
-    if target == pb.Compare.CREATE:
-        condition.create_revision = hold.timestamp + 1
-    else:
-        condition.mod_revision = hold.timestamp + 1
-    return condition
+def _kept_leases(commit: Commit) -> dict[bytes, int]:
+    """Return the lease of each key that the commit writes with the expiry that it has."""
+    read = commit.hold.leases if isinstance(commit.hold, _Revision) else {}
+    return {
+        key: lease
+        for key, (lease, end_ms) in read.items()
+        if key in commit.expiries and abs(commit.expiries[key] - end_ms) <= SAME_EXPIRY_MS
+    }
+
+
+def _gaps(low: bytes, high: bytes, keys: list[bytes]) -> Iterator[KeyRange]:
+    """Yield the parts of [low, high) that remain without the sorted `keys`. An empty `high` means no bound."""
+    for key in keys[bisect_left(keys, low) : bisect_left(keys, high) if high else len(keys)]:
+        if low < key:
+            yield low, key
+        low = key + b"\0"
+    if not high or low < high:
+        yield low, high
+
+
+def _nested(operations: list[pb.RequestOp], room: int) -> list[pb.RequestOp]:
+    """Return the operations as nested transactions, for which the enclosing one's conditions leave this much room."""
+    if room < 1:
+        return operations
+    parts = batched(operations, min(room, NESTED_OPERATIONS), strict=False)
+    return [pb.RequestOp(request_txn=pb.TxnRequest(success=part)) for part in parts]
+
+
+def _none_after(low: bytes, high: bytes, hold: Hold) -> pb.Compare:
+    """Return the condition that no key of [low, high) was written after `hold`."""
+    return pb.Compare(
+        key=low or OPEN,
+        range_end=high or OPEN,
+        target=pb.Compare.MOD,
+        result=pb.Compare.LESS,
+        mod_revision=hold.timestamp + 1,
+    )
 
 
 def _conflict(conditions: list[pb.Compare], answer: pb.TxnResponse) -> Conflict:

@@ -81,6 +81,42 @@ def test_other_clients_of_etcd_see_the_data_and_may_compact_and_revoke(etcd: str
         assert dict(db) == {b"k": b"again"}
 
 
+def test_a_write_that_keeps_an_expiry_keeps_the_lease(etcd: str) -> None:
+    def lease():
+        (record,) = ask_etcd(etcd, "Range", key=b"hits").kvs
+        return record.lease
+
+    with connect(etcd) as db:
+        db.increment(b"hits", ttl_ms=600_000)
+        first = lease()
+        for change in (
+            lambda: db.increment(b"hits", ttl_ms=600_000),
+            lambda: db.run(lambda txn: txn.increment(b"hits"), isolation="snapshot"),
+            lambda: ok("put", "hits", "7", "--keep-ttl", "--db", etcd),
+        ):
+            change()
+            assert lease() == first
+        db.run(lambda txn: txn.put(b"hits", b"8", ttl_ms=txn.ttl(b"hits") + 60_000))
+        assert lease() != first and db.ttl(b"hits") > 650_000
+
+
+@pytest.mark.parametrize("count", [1, 64, 128])
+@pytest.mark.parametrize("prefix", [b"route/", None])
+def test_a_range_of_any_size_is_replaced_in_one_transaction(etcd: str, prefix, count) -> None:
+    others = {b"\0": b"first", b"z": b"last"}
+    new = {b"route/%03d" % (2 * n + 1): b"new" for n in range(count)}
+
+    def replace(txn):
+        txn.get(b"z")
+        txn.clear() if prefix is None else txn.delete_range(prefix=prefix)
+        txn.put_many(new)
+
+    with connect(etcd) as db:
+        db.put_many({b"route/%03d" % n: b"old" for n in range(300)} | others, atomic=False)
+        db.run(replace)
+        assert dict(db) == new | (others if prefix else {})
+
+
 def test_a_member_that_is_down_or_stopped(etcd: str, tmp_path: Path) -> None:
     """The second "member" is another etcd, so that the test sees where each write went."""
     with real_etcd(tmp_path) as (host, process), connect(f"etcd://{host},{etcd}") as db, connect(etcd) as second:
