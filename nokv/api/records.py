@@ -21,6 +21,7 @@ from nokv._ext.typed.shapes import JsonCodec, Shape
 from nokv.api.declared import Declared
 from nokv.api.equality import difference
 from nokv.api.shapes import msgspec_shape, pydantic_shape
+from nokv.api.unix_times import msgspec_times, pydantic_times
 from nokv.errors import UsageError
 
 __all__ = ["plain_json", "record_codec", "spell_floats"]
@@ -89,8 +90,9 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
 
     # A shape covers only the declared fields.
     shape = None if exact else msgspec_shape(info)
+    times = () if exact else msgspec_times(info, dump)
     codec = JsonCodec(
-        shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=msgspec.DecodeError
+        shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=msgspec.DecodeError, times=times
     )
     return codec.encode, codec.decode
 
@@ -182,9 +184,13 @@ def _require_same(value: object, read_back: object, declared: Declared | None) -
 def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
     """Do the work of `record_codec` for a pydantic model, with pydantic's own JSON."""
 
+    def unchecked(value: Any) -> bytes:
+        data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
+        return data
+
     def encode(value: Any) -> bytes:
         _require_instance(value, model)
-        data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
+        data = unchecked(value)
         _require_same(value, model.model_validate_json(data), declared)
         return data
 
@@ -200,10 +206,14 @@ def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
                 raise
         return model.model_validate_json(json.dumps(cells | dict.fromkeys(empty)))
 
-    shape = None if declared is None else pydantic_shape(model)
-    if shape is None:
+    if declared is None:
         return encode, decode
-    dump = functools.partial(model.__pydantic_serializer__.to_json, warnings="error")
-    load = model.__pydantic_validator__.validate_json
-    codec = JsonCodec(shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=ValueError)
+    shape, times = pydantic_shape(model), pydantic_times(model, unchecked)
+    dump, load = unchecked, model.model_validate_json
+    if shape is not None:
+        dump = functools.partial(model.__pydantic_serializer__.to_json, warnings="error")
+        load = model.__pydantic_validator__.validate_json
+    codec = JsonCodec(
+        shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=ValueError, times=times
+    )
     return codec.encode, codec.decode

@@ -9,7 +9,7 @@ Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError. 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.datetime cimport (
     PyDateTime_DATE_GET_HOUR, PyDateTime_DATE_GET_MICROSECOND, PyDateTime_DATE_GET_MINUTE, PyDateTime_DATE_GET_SECOND,
-    PyDateTime_GET_DAY, PyDateTime_GET_MONTH, PyDateTime_GET_YEAR, date_new, datetime_new, import_datetime,
+    PyDateTime_GET_DAY, PyDateTime_GET_MONTH, PyDateTime_GET_YEAR, PyDateTimeAPI, date_new, datetime_new, import_datetime,
 )
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
@@ -20,7 +20,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memchr, memcpy
 
-from datetime import UTC, date, datetime, timedelta
+import datetime as dates
 from operator import index
 
 from nokv._ext.typed.rows import StartsWith, exact_int
@@ -51,10 +51,12 @@ cdef enum:
 cdef uint64_t SIGN = 1ULL << 63
 cdef int64_t DAY_US = 86_400_000_000
 
-cdef dict TAGS = {str: TEXT, bytes: BYTES, int: INT, bool: BOOL, float: FLOAT, date: DATE, datetime: NAIVE}
-cdef object DATE_CLASS = date, DATETIME_CLASS = datetime, UTC_ZONE = UTC, STARTS_WITH = StartsWith
-cdef object MICROSECOND = timedelta(microseconds=1)
-cdef object EPOCH = datetime(1970, 1, 1), EPOCH_UTC = datetime(1970, 1, 1, tzinfo=UTC)
+# Tests replace the module's classes to freeze the clock, so these come from the C API.
+cdef object DATE_CLASS = <object>PyDateTimeAPI.DateType, DATETIME_CLASS = <object>PyDateTimeAPI.DateTimeType
+cdef dict TAGS = {str: TEXT, bytes: BYTES, int: INT, bool: BOOL, float: FLOAT, DATE_CLASS: DATE, DATETIME_CLASS: NAIVE}
+cdef object UTC_ZONE = dates.UTC, STARTS_WITH = StartsWith
+cdef object MICROSECOND = dates.timedelta(microseconds=1)
+cdef object EPOCH = DATETIME_CLASS(1970, 1, 1), EPOCH_UTC = DATETIME_CLASS(1970, 1, 1, tzinfo=UTC_ZONE)
 cdef object UUID_CLASS = None, UNKNOWN_SAFETY = None
 
 
@@ -67,9 +69,16 @@ cdef int load_uuid() except -1:
     return 0
 
 
+cdef object real_class(kind):
+    """Return the class for which `kind` stands. While a test has frozen the clock, `datetime` names a substitute."""
+    if kind is dates.datetime:
+        return DATETIME_CLASS
+    return DATE_CLASS if kind is dates.date else kind
+
+
 def is_part(kind):
     """Return True if `kind` is a type that a part of a key can have."""
-    return isinstance(kind, type) and (kind in TAGS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
+    return isinstance(kind, type) and (real_class(kind) in TAGS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
 
 
 def begins_with_tag(bytes data not None):
@@ -101,6 +110,7 @@ cdef class Parts:
     cdef readonly list times            # the numbers of the parts that are datetimes
 
     def __cinit__(self, kinds):
+        kinds = [real_class(kind) for kind in kinds]
         self.tags = bytes([TAGS.get(kind, UUID) for kind in kinds])
         self.names = ", ".join([kind.__name__ for kind in kinds])
         self.times = [number for number, kind in enumerate(kinds) if kind is DATETIME_CLASS]

@@ -6,19 +6,28 @@ caller checks it by decoding it.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.datetime cimport PyDateTime_Check, PyDateTime_GET_YEAR, import_datetime
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.unicode cimport PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_KIND, PyUnicode_READ
 from libc.math cimport isfinite
 from libc.stdint cimport int64_t
 
-from datetime import UTC, datetime
+from datetime import UTC
 
 __all__ = ["JsonCodec", "Shape"]
 
-cdef object DATETIME_CLASS = datetime, UTC_ZONE = UTC, ABSENT = object()
+import_datetime()
+
+cdef object UTC_ZONE = UTC, ABSENT = object()
 
 cdef enum:
     EXACT_DIGITS_MAX = 15       # a double has every integer of this many digits, and every power of ten below it
+    FIRST_SURROGATE = 0xD800
+    LAST_SURROGATE = 0xDFFF
+    # A date such as 20260314 or 202603141200 that is taken for a Unix time lies outside these years.
+    FIRST_CERTAIN_YEAR = 1980
+    LAST_CERTAIN_YEAR = 2286
 
 
 cdef class Shape:
@@ -47,7 +56,7 @@ cdef class Shape:
         if type(value) is not self.kind:
             return value is None and self.is_optional
         if self.kind is str:
-            return True
+            return is_unicode(value)
         if self.kind is int:
             PyLong_AsLongLongAndOverflow(value, &overflow)
             return not overflow
@@ -55,13 +64,13 @@ cdef class Shape:
             return isfinite(PyFloat_AS_DOUBLE(value)) != 0
         if self.kind is dict:
             for key, item in (<dict>value).items():
-                if type(key) is not str or not self.items.has(item):
+                if type(key) is not str or not is_unicode(key) or not self.items.has(item):
                     return False
         elif self.items is not None:
             for item in value:
                 if not self.items.has(item):
                     return False
-        elif self.kind is DATETIME_CLASS:
+        elif PyDateTime_Check(value):
             return value.tzinfo is None or value.tzinfo is UTC_ZONE
         for name, shape in self.fields:
             if not (<Shape>shape).has(getattr(value, name, ABSENT)):
@@ -69,18 +78,34 @@ cdef class Shape:
         return True
 
 
+cdef inline bint is_unicode(str text) noexcept:
+    """Return False if `text` has a surrogate, as a file name has that is not UTF-8."""
+    cdef int kind = PyUnicode_KIND(text)
+    cdef const void* data = PyUnicode_DATA(text)
+    cdef Py_ssize_t at
+    if kind > 1:
+        for at in range(PyUnicode_GET_LENGTH(text)):
+            if FIRST_SURROGATE <= <unsigned int>PyUnicode_READ(kind, <void*>data, at) <= LAST_SURROGATE:
+                return False
+    return True
+
+
 cdef class JsonCodec:
     """Calls a JSON library directly wherever that is enough, and otherwise the functions of nokv/api/records.py.
 
     `dump` and `load` are the library's functions. `checked_dump` reads its result back, and gets the values that do not
-    fit `shape`, or all if that is None. `lenient_load` gets the data for which `load` raises `refusal`."""
+    fit `shape`, or all if that is None. `lenient_load` gets the data for which `load` raises `refusal`.
+
+    `times` has two functions for each field that is a datetime. The first gets it from a record. The second gets the data
+    and the record if the field may have been misread from a number, and raises if it was (nokv/api/unix_times.py)."""
 
     cdef Shape shape
     cdef object dump, load, checked_dump, lenient_load, refusal
+    cdef tuple times
     cdef bint is_float
 
-    def __cinit__(self, Shape shape, *, dump, load, checked_dump, lenient_load, refusal):
-        self.shape = shape
+    def __cinit__(self, Shape shape, *, dump, load, checked_dump, lenient_load, refusal, tuple times not None):
+        self.shape, self.times = shape, times
         self.is_float = shape is not None and shape.kind is float
         self.dump, self.load = dump, load
         self.checked_dump, self.lenient_load, self.refusal = checked_dump, lenient_load, refusal
@@ -94,6 +119,15 @@ cdef class JsonCodec:
         cdef double number = 0
         if self.is_float and type(data) is bytes and parse_short_float(data, &number):
             return number
+        record = self.loaded(data)
+        for get, check in self.times:
+            time = get(record)
+            if PyDateTime_Check(time) and not FIRST_CERTAIN_YEAR <= PyDateTime_GET_YEAR(time) <= LAST_CERTAIN_YEAR:
+                if time.tzinfo is not None:     # A Unix time is in UTC.
+                    check(data, record)
+        return record
+
+    cdef inline object loaded(self, data):
         try:
             return self.load(data)
         except self.refusal:

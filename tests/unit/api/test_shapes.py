@@ -5,6 +5,8 @@ import io
 import math
 import random
 import re
+import subprocess
+import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Annotated, Any
@@ -14,6 +16,8 @@ import msgspec
 import numpy
 import pydantic
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import nokv
 from nokv.api.arrays import decode_array, encode_array
@@ -27,7 +31,7 @@ class Colour(enum.Enum):
 
 
 SCALARS = {
-    str: ["", "null", "NULL", "1", "nan", "é\0\U0001f600"],
+    str: ["", "null", "NULL", "1", "nan", "é\0\U0001f600", "m\udce8re", "\U0001f600\ud800"],
     int: [0, -(2**63), 2**63 - 1, 2**64],
     float: [0.0, -0.0, 0.1, 1e22, 5e-324, 1.7976931348623157e308, math.inf],
     bool: [False, True],
@@ -59,7 +63,7 @@ def random_type(rng, style, depth):
         "optional": (inner | None, lambda: rng.choice([None, draw()])),
         "list": (list[inner], lambda: [draw() for _ in range(rng.randrange(3))]),
         "tuple": (tuple[inner, ...], lambda: tuple(draw() for _ in range(rng.randrange(3)))),
-        "dict": (dict[str, inner], lambda: {rng.choice(["a", "1", "null", 1]): draw()}),
+        "dict": (dict[str, inner], lambda: {rng.choice(["a", "1", "null", 1, "m\udce8re"]): draw()}),
     }[form]
 
 
@@ -102,6 +106,81 @@ def test_no_optional_value_is_taken_for_none(style):
         for value in (getattr(kind, "model_construct", kind)(a=each) for each in values):
             if shape is not None and shape.fits(value):
                 assert_comes_back(kind, value)
+
+
+ANY_TEXT = st.text(st.characters(exclude_categories=()) | st.sampled_from("\ud800\udce8nul"), max_size=5)
+ZONES = st.sampled_from([None, UTC, timezone(timedelta(0), "other"), timezone(timedelta(hours=1, microseconds=1))])
+ANY_SCALAR = {
+    str: ANY_TEXT,
+    int: st.integers(-(2**65), 2**65),
+    float: st.floats(),
+    bytes: st.binary(max_size=5),
+    date: st.dates(),
+    datetime: st.datetimes(timezones=ZONES),
+    UUID: st.uuids(),
+}
+
+
+@pytest.mark.parametrize("style", ["dataclass", "model"])
+@given(data=st.data())
+def test_each_shortcut_agrees_with_the_read_back(style, data):
+    scalar = data.draw(st.sampled_from([each for each in ANY_SCALAR if style != "model" or each is not bytes]))
+    values = ANY_SCALAR[scalar]
+    fields = {
+        "plain": (scalar, values),
+        "items": (list[scalar], st.lists(values, max_size=2)),
+        "named": (dict[str, scalar], st.dictionaries(ANY_TEXT, values, max_size=2)),
+    }
+    name, (annotation, strategy) = data.draw(st.sampled_from(list(fields.items())))
+    kind = CLASSES[style]([(name, annotation)])
+    value = getattr(kind, "model_construct", kind)(**{name: data.draw(strategy)})
+    if shape_of(kind).fits(value):
+        (encode, decode), (checked_encode, _) = record_codec(kind), record_codec(kind, exact=True)
+        assert encode(value) == checked_encode(value) and decode(encode(value)) == value
+
+
+@pytest.mark.parametrize("style", ["dataclass", "model"])
+@pytest.mark.parametrize("annotation", [datetime, datetime | None])
+def test_only_a_unix_time_is_read_from_a_number(tmp_path, style, annotation):
+    with nokv.open(tmp_path) as db:
+        view = db.typed(key=bytes, value=CLASSES[style]([("day", annotation)]))
+        for cell in (b'"20260314"', b"20260314", b'"2026"', b'"46095.5"', b'"202603141200"', b'"20260314120000"'):
+            db[b"k"] = b'{"day": %b}' % cell
+            with pytest.raises(nokv.SchemaMismatch, match="day"):
+                view[b"k"]
+        for cell, seconds in ((b'"1773446400"', 1773446400), (b"200000000", 200000000), (b"0", 0), (b"-5", -5)):
+            db[b"k"] = b'{"day": %b}' % cell
+            assert view[b"k"].day == datetime.fromtimestamp(seconds, UTC)
+        db[b"k"] = b'{"day": "1970-08-23T00:00:00Z"}'
+        assert view[b"k"].day == datetime(1970, 8, 23, tzinfo=UTC)
+
+
+def test_a_model_that_writes_unix_times_reads_all_of_them(tmp_path):
+    class Person(pydantic.BaseModel):
+        born: Annotated[datetime, pydantic.PlainSerializer(datetime.timestamp)]
+
+    with nokv.open(tmp_path) as db:
+        people = db.typed(key=str, value=Person)
+        people["ada"] = Person(born=datetime(1970, 8, 23, tzinfo=UTC))
+        assert people["ada"].born == datetime(1970, 8, 23, tzinfo=UTC)
+
+
+FROZEN_CLOCK = """
+import datetime, sys
+import nokv
+
+real = datetime.datetime
+with nokv.open(sys.argv[1]) as db:
+    for kind in (type("Frozen", (real,), {}), real):
+        datetime.datetime = kind
+        view = db.typed(key=(str, datetime.datetime), value=int)
+        view["boiler", datetime.datetime(2026, 5, 1)] = 1
+        assert list(view) == [("boiler", real(2026, 5, 1))]
+"""
+
+
+def test_datetime_keys_work_while_and_after_the_class_is_replaced(tmp_path):
+    subprocess.run([sys.executable, "-c", FROZEN_CLOCK, tmp_path], check=True)
 
 
 @dataclass
