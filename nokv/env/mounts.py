@@ -1,8 +1,9 @@
 """Recognises the mounts whose file locks are known to hold only on this machine.
 
 Two machines could each lock a directory on such a mount, and would then overwrite each other's files. No call can test
-that from one machine, so the type and the options of the mount decide, and an unknown mount passes. The folders that
-Docker Desktop, WSL and other virtual machines get from their host pass too, because only that host has them.
+that from one machine, so the type and the options of the mount decide, and an unknown type passes. The folders that
+Docker Desktop, WSL and other virtual machines get from their host pass too, because only that host has them. A FUSE
+mount that names neither its program nor a local folder is refused.
 
 Only Linux reports these facts. A local disk is recognised by one system call, without reading the table of mounts.
 """
@@ -68,6 +69,8 @@ class Mount(NamedTuple):
     @property
     def has_local_locks(self) -> bool:
         """True if other machines may have the same files, and are known not to see this machine's locks."""
+        if self.kind == "fuse" and "#" not in self.source and not self.source.startswith("/"):
+            return True  # Drivers of Kubernetes mount a bucket like this, with its name as the source.
         if self.kind.startswith("fuse"):
             return self.name in LOCAL_LOCK_PROGRAMS
         return any(option in self.options for option in LOCAL_LOCK_OPTIONS.get(self.kind, ()))

@@ -117,6 +117,9 @@ def table_with(device, file_system):
         ("fuse mountpoint-s3 rw,user_id=0", True),
         ("fuse https://host/dav rw,user_id=0", True),
         ("fuse.gcsfuse bucket rw,user_id=0", True),
+        ("fuse shop-data rw,user_id=0,group_id=0,default_permissions,allow_other", True),  # Kubernetes on Google
+        ("fuse /srv/data rw,user_id=0", False),
+        ("fuse glusterfs\\043host:volume rw,user_id=0", False),
         ("fuse.juicefs JuiceFS:volume rw,user_id=0", False),
         ("fuse.grpcfuse grpcfuse rw,user_id=0", False),  # Docker Desktop
         ("fakeowner /run/host_mark/Users rw,fakeowner", False),  # Docker Desktop

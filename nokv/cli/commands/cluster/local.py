@@ -206,10 +206,12 @@ def up(
             return
     from nokv.local.plan import check_unchanged, plan_cluster
     from nokv.local.status import settled_status
+    from nokv.server.directory import require_parent
 
     # 2. Load the cluster, or plan a new one.
     is_new = not _is_described(directory)
     if is_new:
+        require_parent(directory)
         # The dashboard shows the three planes, so they must run even beside etcd members.
         names = set(given) - {"etcd"} if dashboard else set(given)
         local, members = plan_cluster(directory, given=names, **options)
