@@ -46,7 +46,7 @@ FORMATS = ("cluster-v2", "cluster-v3", "cluster-v4", "cluster-v5")
 """The formats that clusters have been stored in, oldest first. Each includes those before it."""
 NEWEST_FORMAT = FORMATS[-1]
 """The only format in which servers serve. A cluster is *converted* once its rooted log has recorded this one."""
-PREVIOUS_RELEASE = "0.9.0"
+PREVIOUS_RELEASE = "0.10.0"
 """The oldest release whose servers can be in one cluster with those of this release."""
 
 

@@ -16,7 +16,7 @@ class RegionStatusRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class RegionStatusResponse(_message.Message):
-    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "format_v4", "operations_per_s")
+    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "operations_per_s")
     HOSTED_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     LOCAL_PEER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -32,7 +32,6 @@ class RegionStatusResponse(_message.Message):
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MERGED_INTO_FIELD_NUMBER: _ClassVar[int]
-    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
     hosted: bool
     region: _meta_pb2.Region
@@ -49,9 +48,8 @@ class RegionStatusResponse(_message.Message):
     used_bytes: int
     keys: int
     merged_into: int
-    format_v4: bool
     operations_per_s: int
-    def __init__(self, hosted: _Optional[bool] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: _Optional[bool] = ..., operations_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, hosted: _Optional[bool] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., operations_per_s: _Optional[int] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
     __slots__ = ("peer_id", "state", "match_index", "next_index", "learner", "active")

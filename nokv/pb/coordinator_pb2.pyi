@@ -266,7 +266,7 @@ class Horizon(_message.Message):
     def __init__(self, timestamp: _Optional[int] = ..., kept: _Optional[_Iterable[_Union[RangeHistory, _Mapping]]] = ...) -> None: ...
 
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "format_v4", "format_v5", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts", "has_holes")
+    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v5", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts", "has_holes")
     class LostStartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -281,8 +281,6 @@ class StoreHeartbeatResponse(_message.Message):
     STORES_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
-    FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
-    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FENCE_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
@@ -297,8 +295,6 @@ class StoreHeartbeatResponse(_message.Message):
     stores: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Store]
     membership_epoch: int
     view: str
-    format_v3: bool
-    format_v4: bool
     format_v5: bool
     timestamp_fence: int
     coordinator_id: str
@@ -306,7 +302,7 @@ class StoreHeartbeatResponse(_message.Message):
     reach: Reach
     lost_starts: _containers.ScalarMap[int, int]
     has_holes: bool
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ..., has_holes: _Optional[bool] = ...) -> None: ...
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v5: _Optional[bool] = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ..., has_holes: _Optional[bool] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -564,25 +560,20 @@ class ListStoresResponse(_message.Message):
     def __init__(self, stores: _Optional[_Iterable[_Union[StoreView, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreIdentityRequest(_message.Message):
-    __slots__ = ("store_id", "supports_v4", "supports_v5")
+    __slots__ = ("store_id", "supports_v5")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
-    SUPPORTS_V4_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_V5_FIELD_NUMBER: _ClassVar[int]
     store_id: int
-    supports_v4: bool
     supports_v5: bool
-    def __init__(self, store_id: _Optional[int] = ..., supports_v4: _Optional[bool] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
+    def __init__(self, store_id: _Optional[int] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "format_v5", "lost", "heartbeat_number", "version", "forgotten_starts")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v5", "lost", "heartbeat_number", "version", "forgotten_starts")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HEARD_MS_FIELD_NUMBER: _ClassVar[int]
-    FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
-    SWITCHES_FORMATS_FIELD_NUMBER: _ClassVar[int]
-    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -593,15 +584,12 @@ class StoreIdentityResponse(_message.Message):
     token: str
     address: str
     heard_ms: int
-    format_v3: bool
-    switches_formats: bool
-    format_v4: bool
     format_v5: bool
     lost: bool
     heartbeat_number: int
     version: str
     forgotten_starts: int
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: _Optional[bool] = ..., switches_formats: _Optional[bool] = ..., format_v4: _Optional[bool] = ..., format_v5: _Optional[bool] = ..., lost: _Optional[bool] = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ..., forgotten_starts: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v5: _Optional[bool] = ..., lost: _Optional[bool] = ..., heartbeat_number: _Optional[int] = ..., version: _Optional[str] = ..., forgotten_starts: _Optional[int] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)
@@ -686,7 +674,7 @@ class CoordinatorStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CoordinatorStatusResponse(_message.Message):
-    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs", "rooted_replicas", "coordinators", "clients", "awaits_conversion")
+    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "rooted_replicas", "coordinators", "clients", "awaits_conversion")
     class OperationsEndedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -715,7 +703,6 @@ class CoordinatorStatusResponse(_message.Message):
     REACH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_UP_TO_FIELD_NUMBER: _ClassVar[int]
-    PLANS_REPAIRS_FIELD_NUMBER: _ClassVar[int]
     ROOTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     COORDINATORS_FIELD_NUMBER: _ClassVar[int]
     CLIENTS_FIELD_NUMBER: _ClassVar[int]
@@ -741,9 +728,8 @@ class CoordinatorStatusResponse(_message.Message):
     reach: Reach
     address: str
     replicas_up_to: bool
-    plans_repairs: bool
     rooted_replicas: int
     coordinators: _containers.RepeatedScalarFieldContainer[str]
     clients: _containers.RepeatedCompositeFieldContainer[ClientCertificate]
     awaits_conversion: bool
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: _Optional[bool] = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: _Optional[bool] = ..., plans_repairs: _Optional[bool] = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ..., clients: _Optional[_Iterable[_Union[ClientCertificate, _Mapping]]] = ..., awaits_conversion: _Optional[bool] = ...) -> None: ...
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: _Optional[bool] = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: _Optional[bool] = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ..., clients: _Optional[_Iterable[_Union[ClientCertificate, _Mapping]]] = ..., awaits_conversion: _Optional[bool] = ...) -> None: ...

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from nokv.pb import meta_pb2 as nokv_dot_pb_dot_meta__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10nokv/pb/kv.proto\x12\x07nokv.v1\x1a\x12nokv/pb/meta.proto\"Y\n\rRegionContext\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12#\n\x05\x65poch\x18\x02 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x10\n\x08store_id\x18\x03 \x01(\x04\"\x88\x02\n\x0eRegionCommands\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\'\n\x07\x63ontext\x18\x02 \x01(\x0b\x32\x16.nokv.v1.RegionContext\x12\r\n\x05write\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\r\x12\x0f\n\x07read_ts\x18\x05 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x06 \x01(\x0c\x12\x18\n\x10\x61nswer_bytes_max\x18\x07 \x01(\r\x12\x0c\n\x04more\x18\x08 \x01(\x08\x12\x0f\n\x07passing\x18\n \x03(\x04\x12\x10\n\x08\x66ollower\x18\t \x01(\x08\x12\x12\n\nts_reached\x18\x0b \x01(\x08\x12\x13\n\x0bkey_regions\x18\x0c \x03(\x04\"R\n\rNotLeaderInfo\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x1d\n\x06leader\x18\x02 \x01(\x0b\x32\r.nokv.v1.Peer\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"\xc0\x01\n\x0bRegionError\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.nokv.v1.RegionErrorKind\x12\x0f\n\x07message\x18\x02 \x01(\t\x12*\n\nnot_leader\x18\x03 \x01(\x0b\x32\x16.nokv.v1.NotLeaderInfo\x12(\n\x0f\x63urrent_regions\x18\x04 \x03(\x0b\x32\x0f.nokv.v1.Region\x12\x11\n\tambiguous\x18\x05 \x01(\x08\x12\x0f\n\x07\x63laimed\x18\x06 \x01(\x08\"\x9c\x01\n\x0bRegionReply\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x14.nokv.v1.RegionError\x12\x0f\n\x07results\x18\x03 \x01(\x0c\x12\x11\n\tcommit_ts\x18\x04 \x01(\x04\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x0f\n\x07read_ts\x18\x06 \x01(\x04\x12\x11\n\twaited_ms\x18\x07 \x01(\x04\"J\n\x0eKvBatchRequest\x12\'\n\x06groups\x18\x01 \x03(\x0b\x32\x17.nokv.v1.RegionCommands\x12\x0f\n\x07\x64ropped\x18\x02 \x03(\x04\"L\n\x0fKvBatchResponse\x12%\n\x07replies\x18\x01 \x03(\x0b\x32\x14.nokv.v1.RegionReply\x12\x12\n\ncluster_v3\x18\x02 \x01(\x08\"\x0e\n\x0c\x41\x62outRequest\"4\n\rAboutResponse\x12\x17\n\x0fheard_timestamp\x18\t \x01(\x04J\x04\x08\x01\x10\x05J\x04\x08\x08\x10\t\"B\n\x10\x43learLockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08start_ts\x18\x02 \x01(\x04\x12\x0f\n\x07read_ts\x18\x03 \x01(\x04\"*\n\x11\x43learLockResponse\x12\x15\n\rmin_commit_ts\x18\x01 \x01(\x04\"4\n\x0e\x43ompactRequest\x12\x11\n\tstart_key\x18\x01 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x02 \x01(\x0c\"\x11\n\x0f\x43ompactResponse\"=\n\x0fHandOverRequest\x12\x15\n\rfrom_store_id\x18\x01 \x01(\x04\x12\x13\n\x0bto_store_id\x18\x02 \x01(\x04\"\x12\n\x10HandOverResponse*\xd0\x03\n\x0fRegionErrorKind\x12\x15\n\x11REGION_ERROR_NONE\x10\x00\x12\x1b\n\x17REGION_ERROR_NOT_LEADER\x10\x01\x12 \n\x1cREGION_ERROR_EPOCH_NOT_MATCH\x10\x02\x12!\n\x1dREGION_ERROR_REGION_NOT_FOUND\x10\x03\x12\"\n\x1eREGION_ERROR_KEY_NOT_IN_REGION\x10\x04\x12 \n\x1cREGION_ERROR_STORE_NOT_MATCH\x10\x05\x12\x15\n\x11REGION_ERROR_BUSY\x10\x06\x12\x19\n\x15REGION_ERROR_DEADLINE\x10\x07\x12\x1e\n\x1aREGION_ERROR_INDETERMINATE\x10\x08\x12\x18\n\x14REGION_ERROR_INVALID\x10\t\x12\x1e\n\x1aREGION_ERROR_NOT_SUPPORTED\x10\n\x12\x1a\n\x16REGION_ERROR_READ_ONLY\x10\x0b\x12\x1b\n\x17REGION_ERROR_CORRUPTION\x10\x0c\x12\x18\n\x14REGION_ERROR_TOO_OLD\x10\r\x12\x1f\n\x1bREGION_ERROR_FAMILY_DROPPED\x10\x14\x32\xbf\x02\n\x02Kv\x12>\n\x05\x42\x61tch\x12\x17.nokv.v1.KvBatchRequest\x1a\x18.nokv.v1.KvBatchResponse(\x01\x30\x01\x12\x42\n\tClearLock\x12\x19.nokv.v1.ClearLockRequest\x1a\x1a.nokv.v1.ClearLockResponse\x12<\n\x07\x43ompact\x12\x17.nokv.v1.CompactRequest\x1a\x18.nokv.v1.CompactResponse\x12?\n\x08HandOver\x12\x18.nokv.v1.HandOverRequest\x1a\x19.nokv.v1.HandOverResponse\x12\x36\n\x05\x41\x62out\x12\x15.nokv.v1.AboutRequest\x1a\x16.nokv.v1.AboutResponseB\x1d\n\x07nokv.v1B\x07KvProtoP\x01Z\x07nokv/pbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10nokv/pb/kv.proto\x12\x07nokv.v1\x1a\x12nokv/pb/meta.proto\"Y\n\rRegionContext\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12#\n\x05\x65poch\x18\x02 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x10\n\x08store_id\x18\x03 \x01(\x04\"\x88\x02\n\x0eRegionCommands\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\'\n\x07\x63ontext\x18\x02 \x01(\x0b\x32\x16.nokv.v1.RegionContext\x12\r\n\x05write\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\r\x12\x0f\n\x07read_ts\x18\x05 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x06 \x01(\x0c\x12\x18\n\x10\x61nswer_bytes_max\x18\x07 \x01(\r\x12\x0c\n\x04more\x18\x08 \x01(\x08\x12\x0f\n\x07passing\x18\n \x03(\x04\x12\x10\n\x08\x66ollower\x18\t \x01(\x08\x12\x12\n\nts_reached\x18\x0b \x01(\x08\x12\x13\n\x0bkey_regions\x18\x0c \x03(\x04\"R\n\rNotLeaderInfo\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x1d\n\x06leader\x18\x02 \x01(\x0b\x32\r.nokv.v1.Peer\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"\xc0\x01\n\x0bRegionError\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.nokv.v1.RegionErrorKind\x12\x0f\n\x07message\x18\x02 \x01(\t\x12*\n\nnot_leader\x18\x03 \x01(\x0b\x32\x16.nokv.v1.NotLeaderInfo\x12(\n\x0f\x63urrent_regions\x18\x04 \x03(\x0b\x32\x0f.nokv.v1.Region\x12\x11\n\tambiguous\x18\x05 \x01(\x08\x12\x0f\n\x07\x63laimed\x18\x06 \x01(\x08\"\x9c\x01\n\x0bRegionReply\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x14.nokv.v1.RegionError\x12\x0f\n\x07results\x18\x03 \x01(\x0c\x12\x11\n\tcommit_ts\x18\x04 \x01(\x04\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x0f\n\x07read_ts\x18\x06 \x01(\x04\x12\x11\n\twaited_ms\x18\x07 \x01(\x04\"J\n\x0eKvBatchRequest\x12\'\n\x06groups\x18\x01 \x03(\x0b\x32\x17.nokv.v1.RegionCommands\x12\x0f\n\x07\x64ropped\x18\x02 \x03(\x04\">\n\x0fKvBatchResponse\x12%\n\x07replies\x18\x01 \x03(\x0b\x32\x14.nokv.v1.RegionReplyJ\x04\x08\x02\x10\x03\"\x0e\n\x0c\x41\x62outRequest\"4\n\rAboutResponse\x12\x17\n\x0fheard_timestamp\x18\t \x01(\x04J\x04\x08\x01\x10\x05J\x04\x08\x08\x10\t\"B\n\x10\x43learLockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08start_ts\x18\x02 \x01(\x04\x12\x0f\n\x07read_ts\x18\x03 \x01(\x04\"*\n\x11\x43learLockResponse\x12\x15\n\rmin_commit_ts\x18\x01 \x01(\x04\"4\n\x0e\x43ompactRequest\x12\x11\n\tstart_key\x18\x01 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x02 \x01(\x0c\"\x11\n\x0f\x43ompactResponse\"=\n\x0fHandOverRequest\x12\x15\n\rfrom_store_id\x18\x01 \x01(\x04\x12\x13\n\x0bto_store_id\x18\x02 \x01(\x04\"\x12\n\x10HandOverResponse*\xd0\x03\n\x0fRegionErrorKind\x12\x15\n\x11REGION_ERROR_NONE\x10\x00\x12\x1b\n\x17REGION_ERROR_NOT_LEADER\x10\x01\x12 \n\x1cREGION_ERROR_EPOCH_NOT_MATCH\x10\x02\x12!\n\x1dREGION_ERROR_REGION_NOT_FOUND\x10\x03\x12\"\n\x1eREGION_ERROR_KEY_NOT_IN_REGION\x10\x04\x12 \n\x1cREGION_ERROR_STORE_NOT_MATCH\x10\x05\x12\x15\n\x11REGION_ERROR_BUSY\x10\x06\x12\x19\n\x15REGION_ERROR_DEADLINE\x10\x07\x12\x1e\n\x1aREGION_ERROR_INDETERMINATE\x10\x08\x12\x18\n\x14REGION_ERROR_INVALID\x10\t\x12\x1e\n\x1aREGION_ERROR_NOT_SUPPORTED\x10\n\x12\x1a\n\x16REGION_ERROR_READ_ONLY\x10\x0b\x12\x1b\n\x17REGION_ERROR_CORRUPTION\x10\x0c\x12\x18\n\x14REGION_ERROR_TOO_OLD\x10\r\x12\x1f\n\x1bREGION_ERROR_FAMILY_DROPPED\x10\x14\x32\xbf\x02\n\x02Kv\x12>\n\x05\x42\x61tch\x12\x17.nokv.v1.KvBatchRequest\x1a\x18.nokv.v1.KvBatchResponse(\x01\x30\x01\x12\x42\n\tClearLock\x12\x19.nokv.v1.ClearLockRequest\x1a\x1a.nokv.v1.ClearLockResponse\x12<\n\x07\x43ompact\x12\x17.nokv.v1.CompactRequest\x1a\x18.nokv.v1.CompactResponse\x12?\n\x08HandOver\x12\x18.nokv.v1.HandOverRequest\x1a\x19.nokv.v1.HandOverResponse\x12\x36\n\x05\x41\x62out\x12\x15.nokv.v1.AboutRequest\x1a\x16.nokv.v1.AboutResponseB\x1d\n\x07nokv.v1B\x07KvProtoP\x01Z\x07nokv/pbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,8 +33,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'nokv.pb.kv_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\007nokv.v1B\007KvProtoP\001Z\007nokv/pb'
-  _globals['_REGIONERRORKIND']._serialized_start=1338
-  _globals['_REGIONERRORKIND']._serialized_end=1802
+  _globals['_REGIONERRORKIND']._serialized_start=1324
+  _globals['_REGIONERRORKIND']._serialized_end=1788
   _globals['_REGIONCONTEXT']._serialized_start=49
   _globals['_REGIONCONTEXT']._serialized_end=138
   _globals['_REGIONCOMMANDS']._serialized_start=141
@@ -48,23 +48,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_KVBATCHREQUEST']._serialized_start=845
   _globals['_KVBATCHREQUEST']._serialized_end=919
   _globals['_KVBATCHRESPONSE']._serialized_start=921
-  _globals['_KVBATCHRESPONSE']._serialized_end=997
-  _globals['_ABOUTREQUEST']._serialized_start=999
-  _globals['_ABOUTREQUEST']._serialized_end=1013
-  _globals['_ABOUTRESPONSE']._serialized_start=1015
-  _globals['_ABOUTRESPONSE']._serialized_end=1067
-  _globals['_CLEARLOCKREQUEST']._serialized_start=1069
-  _globals['_CLEARLOCKREQUEST']._serialized_end=1135
-  _globals['_CLEARLOCKRESPONSE']._serialized_start=1137
-  _globals['_CLEARLOCKRESPONSE']._serialized_end=1179
-  _globals['_COMPACTREQUEST']._serialized_start=1181
-  _globals['_COMPACTREQUEST']._serialized_end=1233
-  _globals['_COMPACTRESPONSE']._serialized_start=1235
-  _globals['_COMPACTRESPONSE']._serialized_end=1252
-  _globals['_HANDOVERREQUEST']._serialized_start=1254
-  _globals['_HANDOVERREQUEST']._serialized_end=1315
-  _globals['_HANDOVERRESPONSE']._serialized_start=1317
-  _globals['_HANDOVERRESPONSE']._serialized_end=1335
-  _globals['_KV']._serialized_start=1805
-  _globals['_KV']._serialized_end=2124
+  _globals['_KVBATCHRESPONSE']._serialized_end=983
+  _globals['_ABOUTREQUEST']._serialized_start=985
+  _globals['_ABOUTREQUEST']._serialized_end=999
+  _globals['_ABOUTRESPONSE']._serialized_start=1001
+  _globals['_ABOUTRESPONSE']._serialized_end=1053
+  _globals['_CLEARLOCKREQUEST']._serialized_start=1055
+  _globals['_CLEARLOCKREQUEST']._serialized_end=1121
+  _globals['_CLEARLOCKRESPONSE']._serialized_start=1123
+  _globals['_CLEARLOCKRESPONSE']._serialized_end=1165
+  _globals['_COMPACTREQUEST']._serialized_start=1167
+  _globals['_COMPACTREQUEST']._serialized_end=1219
+  _globals['_COMPACTRESPONSE']._serialized_start=1221
+  _globals['_COMPACTRESPONSE']._serialized_end=1238
+  _globals['_HANDOVERREQUEST']._serialized_start=1240
+  _globals['_HANDOVERREQUEST']._serialized_end=1301
+  _globals['_HANDOVERRESPONSE']._serialized_start=1303
+  _globals['_HANDOVERRESPONSE']._serialized_end=1321
+  _globals['_KV']._serialized_start=1791
+  _globals['_KV']._serialized_end=2110
 # @@protoc_insertion_point(module_scope)

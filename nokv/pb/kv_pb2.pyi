@@ -132,12 +132,10 @@ class KvBatchRequest(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[RegionCommands, _Mapping]]] = ..., dropped: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class KvBatchResponse(_message.Message):
-    __slots__ = ("replies", "cluster_v3")
+    __slots__ = ("replies",)
     REPLIES_FIELD_NUMBER: _ClassVar[int]
-    CLUSTER_V3_FIELD_NUMBER: _ClassVar[int]
     replies: _containers.RepeatedCompositeFieldContainer[RegionReply]
-    cluster_v3: bool
-    def __init__(self, replies: _Optional[_Iterable[_Union[RegionReply, _Mapping]]] = ..., cluster_v3: _Optional[bool] = ...) -> None: ...
+    def __init__(self, replies: _Optional[_Iterable[_Union[RegionReply, _Mapping]]] = ...) -> None: ...
 
 class AboutRequest(_message.Message):
     __slots__ = ()

@@ -414,7 +414,7 @@ async def test_members_of_a_release_before_0_4_are_refused(world: EtcdWorld) -> 
         follower.end()
         follower.start()
         await world.until(lambda: follower.refusal)
-    assert "runs an earlier release than 0.9.0" in str(follower.refusal)
+    assert "runs an earlier release than 0.10.0" in str(follower.refusal)
 
 
 @scenario(progress_interval_s=1.0)

@@ -30,7 +30,7 @@ cdef enum:      # field numbers, by message
     GROUP_ANSWER_BYTES_MAX = 7, GROUP_MORE = 8, GROUP_FOLLOWER = 9, GROUP_PASSING = 10, GROUP_TS_REACHED = 11, GROUP_KEY_REGIONS = 12
     CONTEXT_REGION_ID = 1, CONTEXT_EPOCH = 2, CONTEXT_STORE_ID = 3
     EPOCH_CONF_VERSION = 1, EPOCH_VERSION = 2
-    RESPONSE_REPLIES = 1, RESPONSE_CLUSTER_V3 = 2
+    RESPONSE_REPLIES = 1
     REPLY_ID = 1, REPLY_ERROR = 2, REPLY_RESULTS = 3, REPLY_COMMIT_TS = 4, REPLY_MORE = 5, REPLY_READ_TS = 6, REPLY_WAITED_MS = 7
     RAFT_FROM_NODE = 1, RAFT_PAYLOAD = 2, RAFT_TO_NODE = 3
 
@@ -173,7 +173,6 @@ cdef int put_response(Writer* w, list replies) except -1:
         put_reply(&measure, <RegionReply?>reply)
         put_head(w, RESPONSE_REPLIES, measure.size)
         put_reply(w, <RegionReply>reply)
-    put_number(w, RESPONSE_CLUSTER_V3, 1)    # A client of 0.9.0 refuses a response without this.
     return 0
 
 

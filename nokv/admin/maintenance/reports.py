@@ -405,7 +405,6 @@ class CoordinatorStatus(_Answer, total=False):
     operations: list[dict[str, object]]
     replicas: int
     replicas_up_to: bool
-    plans_repairs: bool
     awaits_conversion: bool
     rooted_replicas: int
     coordinators: list[str]

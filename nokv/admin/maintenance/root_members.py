@@ -9,7 +9,7 @@ from typing import cast
 from nokv.admin.core.admin import FAILOVER_S, Admin, NotYet
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import RootMember, RootMembers
-from nokv.cluster.control import FORMATS
+from nokv.cluster.control import NEWEST_FORMAT
 from nokv.cluster.metaroot.client import CHANGE_S, RootCalls
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.pb import root_pb2
@@ -33,12 +33,7 @@ async def convert(admin: Admin, addresses: list[str], without: Sequence[int]) ->
 
     The leader checks only the other meta-roots, so the caller must have checked the coordinators and stores.
     """
-
-    async def enable_all(root: RootCalls) -> None:
-        for name in FORMATS:  # A leader of the previous release switches them on one by one.
-            await root.enable_format(name, without, timeout_s=CHANGE_S)
-
-    await _at_leader(admin, addresses, enable_all)
+    await _at_leader(admin, addresses, lambda root: root.enable_format(NEWEST_FORMAT, without, timeout_s=CHANGE_S))
 
 
 async def members_now(admin: Admin, addresses: list[str], *, expected: tuple[int, str] | None = None) -> RootMembers:

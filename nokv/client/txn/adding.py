@@ -15,12 +15,9 @@ from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.cluster.mvcc.addition import NUMBER_BYTES_MAX
 from nokv.cluster.mvcc.requests import Add
 from nokv.cluster.mvcc.steps import Answer, Outcome
-from nokv.errors import UsageError
 
 __all__ = ["Adder"]
 
-OLD_STORE_S = 60.0
-"""After a store of the previous release has refused the step, increments use transactions for this long."""
 _ADDEND_MAX = 10 ** (NUMBER_BYTES_MAX - 1)
 _ADDED = (Outcome.DONE, Outcome.COMMITTED)
 
@@ -32,12 +29,11 @@ class Adder:
         self._sender = sender
         self._oracle = oracle
         self._steps = steps
-        self._refused_until_s = 0.0
 
     async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
         """See `Backend.add`."""
         formats = {one.format for one in additions}
-        if len(formats) > 1 or None in formats or self._sender.deadlines.now() < self._refused_until_s:
+        if len(formats) > 1 or None in formats:
             return None
         if not all(type(one.by) in (int, float) and abs(one.by) < _ADDEND_MAX for one in additions):
             return None
@@ -63,13 +59,9 @@ class Adder:
         """Return the answer of a step that has added, or None if it never will. Otherwise raise Indeterminate."""
         steps = self._steps
         with Doubt() as doubt:
-            try:
-                answer = await steps.until_answered(step, hold, deadline, doubt)
-                if answer.outcome in _ADDED:
-                    return answer
-            except UsageError:
-                self._sender.deadlines.check_open()
-                self._refused_until_s = self._sender.deadlines.now() + OLD_STORE_S
+            answer = await steps.until_answered(step, hold, deadline, doubt)
+            if answer.outcome in _ADDED:
+                return answer
 
             # An unanswered attempt may still arrive, and would add a second time if the key then holds a number. The
             # rollback prevents that, or reveals that the attempt has been committed.

@@ -193,13 +193,11 @@ class CoordinatorCalls:
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         """Return the rooted log's record of a store id."""
-        request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True, supports_v5=True)
+        request = pb.StoreIdentityRequest(store_id=store_id, supports_v5=True)
         try:
             answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         except NotSupported:
             return StoreRecord("", has_old_coordinator=True)
-        # The previous release and those before it name their version only in their status.
-        statuses = [] if all(answer.version for answer in answers) else await self._known_statuses()
         # The cluster may have been founded between two answers, so the older one may have no cluster id.
         newest = max(answers, key=lambda answer: (answer.incarnation, bool(answer.cluster_id)))
         numbers = [answer.heartbeat_number for answer in answers if answer.incarnation == newest.incarnation]
@@ -213,7 +211,7 @@ class CoordinatorCalls:
             heartbeat_number=max(numbers),
             forgotten_starts=max(answer.forgotten_starts for answer in answers),
             is_converted=any(answer.format_v5 for answer in answers),
-            has_old_coordinator=any(is_too_old(status.release.version) for status in statuses),
+            has_old_coordinator=any(is_too_old(answer.version) for answer in answers),
         )
 
     async def slow_stores(self) -> set[int]:

@@ -29,7 +29,7 @@ EXPIRY = struct.Struct(">Q")
 """The Unix time in milliseconds at which a value expires, or 0 if it never does."""
 
 WITH_UNDATED = 8
-"""Beside SCAN_CHANGES, this flag asks for the spans of undated writes. A store of release 0.9.0 ignores it."""
+"""Beside SCAN_CHANGES, this flag asks for the spans of undated writes."""
 
 INDEXING = 0
 """The `resolved_ts` of an empty page that says that the store is still indexing the changes of the range."""

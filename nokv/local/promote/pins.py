@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
-from nokv.errors import NoKVError, NotSupported
+from nokv.errors import NoKVError
 
 __all__ = ["HOLD_MS", "pin", "pinned"]
 
@@ -54,9 +54,4 @@ async def _pause_placement(admin: Admin, state: ClusterState, source_id: int, *,
     if not state.status.replicas:
         return  # The coordinators move no replicas by themselves.
     holder = admin.coordinator(state.holder)
-    try:
-        await holder.pause_placement(f"the promotion of store {source_id}", is_paused=is_paused)
-    except NotSupported:
-        # Release 0.9.0 pauses only for a repair, and has room for one. A request for one replica is always met.
-        if not any(view.drains or view.liveness == "offline" for view in state.members().values()):
-            await holder.request_repair("", replicas=int(is_paused))
+    await holder.pause_placement(f"the promotion of store {source_id}", is_paused=is_paused)

@@ -61,7 +61,6 @@ def test_both_codecs_read_what_the_other_writes(share: float) -> None:
         assert kv_pb2.KvBatchRequest.FromString(protowire.encode_request(groups, tuple(dropped))) == request
 
         response = filled(kv_pb2.KvBatchResponse(), rng, share)
-        response.cluster_v3 = True
         replies = protowire.decode_response(response.SerializeToString())
         for ours, theirs in zip(replies, response.replies, strict=True):
             assert_same(ours, theirs)

@@ -57,7 +57,6 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
         used_bytes=size.used_bytes,
         keys=size.keys,
         operations_per_s=sum(store.loads.of(region_id)),
-        format_v4=True,
     )
     active = {member.peer_id: member.active for member in members_seen_by(peer)}
     for peer_id, progress in status.progress.items():

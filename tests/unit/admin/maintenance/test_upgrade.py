@@ -83,7 +83,7 @@ def test_the_status_names_each_release_and_what_a_conversion_waits_for(cluster):
     assert status["blockers"] == ["store-1 runs release 0.2.0 or earlier", "store-2 does not answer"]
 
 
-@pytest.mark.parametrize("earlier", [Release(), reporting("0.3.0.dev0"), reporting("0.8.0.dev0", FORMATS)])
+@pytest.mark.parametrize("earlier", [Release(), reporting("0.3.0.dev0"), reporting("0.9.0.dev0", FORMATS)])
 def test_nothing_is_upgraded_beside_a_release_before_the_previous_one(cluster, conversions, earlier):
     both = cluster(NEW, earlier)
     enable = partial(both.run, upgrade.enable_format, "cluster-v5", without=["store-2"])
@@ -92,7 +92,7 @@ def test_nothing_is_upgraded_beside_a_release_before_the_previous_one(cluster, c
         enable,
         lambda: both.run(upgrade.prepare_restart, "store-1"),
     ):
-        with pytest.raises(MemberRefused, match=r"store-2 runs an earlier release than 0.9.0[^$]*stop every process"):
+        with pytest.raises(MemberRefused, match=r"store-2 runs an earlier release than 0.10.0[^$]*stop every process"):
             action()
     assert not conversions
 
@@ -101,7 +101,7 @@ def test_a_cluster_is_converted_once_every_store_with_a_replica_answers(cluster,
     with pytest.raises(nokv.PreconditionFailed, match="store-2 does not answer at s2"):
         cluster(NEW, None, NEW).run(upgrade.finish_upgrade)
     assert not conversions
-    cluster(NEW, reporting("0.9.0.dev0"), None).run(upgrade.finish_upgrade)
+    cluster(NEW, reporting("0.10.0.dev0"), None).run(upgrade.finish_upgrade)
     cluster(NEW, None).run(upgrade.finish_upgrade)  # A converted cluster waits for nobody.
     assert conversions == [[]]
 
@@ -133,7 +133,7 @@ def test_a_store_that_sends_heartbeats_is_not_left_out(cluster, conversions, sto
 
 @pytest.mark.parametrize("name", ["store-1", "meta-root-1"])
 def test_no_store_is_restarted_in_a_cluster_that_has_an_older_format(cluster, name):
-    previous = reporting("0.9.0.dev0", FORMATS[:-1])
+    previous = reporting("0.10.0.dev0", FORMATS[:-1])
     with pytest.raises(nokv.PreconditionFailed, match="nokv upgrade enable cluster-v5 --confirm cluster-v5"):
         cluster(previous, roots=[previous], coordinator=previous).using(wait_s=60).run(upgrade.prepare_restart, name)
     with pytest.raises(DeadlineExceeded, match="does not have the format cluster-v5 yet"):  # It waits for that.

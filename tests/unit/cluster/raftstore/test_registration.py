@@ -133,7 +133,7 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
     for is_converted in (False, True):
         truth.formats = {"has_old_coordinator": True, "is_converted": is_converted}
         refused = node(workdir, 1, truth)
-        with pytest.raises(MemberRefused, match=r"a coordinator runs an earlier release than 0\.9\.0"):
+        with pytest.raises(MemberRefused, match=r"a coordinator runs an earlier release than 0\.10\.0"):
             await refused.start()
         await refused.stop()
     truth.formats = {}

@@ -45,7 +45,7 @@ def page_of(sim, answer):
 
 @pytest.mark.parametrize("flag", [0, WITH_UNDATED])
 def test_undated_spans_go_only_to_a_client_that_asks_for_them(sim, flag):
-    """A client of release 0.9.0 would take a page with spans for a malformed one."""
+    """A client that has not asked for them would take a page with spans for a malformed one."""
     before_ts = watched_from(sim)
     put_ts = sim.put({b"k": b"v"})
     sim.leader().peer().applied.undated = ((before_ts - 1, put_ts + 1),)
