@@ -33,9 +33,8 @@ from nokv.env.executor import DaemonThread, Undisturbed
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
-__all__ = ["Access", "is_held", "is_transient", "lacks_space", "without_tracebacks"]
-
-
+NEEDS_REOPEN = "the manifest takes no further edit until the database is reopened"
+"""The note on an error that has happened while the manifest was written."""
 _OPEN = 0  # the compiled store's `_state` before a close; see _ext/read/view.pxd
 ALONE_WAIT_S = 30.0  # how long a nested write waits for an `alone` of another thread, which may be waiting for it
 
@@ -178,7 +177,7 @@ class Access:
     def failed(self, store: WritableStore, what: str, error: OSError) -> ReadOnly:
         """Return the error to raise for an operation that failed with `error`. Refuse further writes unless the error
         is transient."""
-        hint = "reads go on; free some space, then retry"
+        hint = remedy_for(error)
         if not is_transient(error):
             self.refuse_writes(store, f"{what} failed: {error}")
             self.has_refused = True
@@ -209,6 +208,12 @@ def without_tracebacks(error: BaseException) -> BaseException:
 def lacks_space(error: BaseException | None) -> bool:
     """Return True for the error of a full disk or an exhausted quota."""
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def remedy_for(error: BaseException) -> str:
+    """Return what the user must do after a transient error of a flush, a compaction or another edit of the manifest."""
+    needs_reopen = NEEDS_REOPEN in getattr(error, "__notes__", ())
+    return f"reads go on; free some space, then {'close and reopen' if needs_reopen else 'retry'}"
 
 
 def is_transient(error: BaseException) -> bool:

@@ -39,6 +39,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import FORMAT_VERSION, Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
+from nokv.engine.access import NEEDS_REOPEN
 from nokv.engine.compaction.picker import (
     Compaction,
     deepen,
@@ -423,6 +424,8 @@ class VersionSet:
             except BaseException as error:
                 self.failure = f"{type(error).__name__}: {error}"
                 del opened, tables, values, version  # The traceback must not keep discarded files mapped.
+                if isinstance(error, OSError):
+                    error.add_note(NEEDS_REOPEN)
                 raise
 
             # 3. Publish it. A table that the edit both removes and adds has only moved, and keeps its file.

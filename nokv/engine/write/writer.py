@@ -39,7 +39,7 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.threads import gilhandoff
-from nokv.engine.access import Access, is_held, lacks_space, without_tracebacks
+from nokv.engine.access import Access, is_held, lacks_space, remedy_for, without_tracebacks
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.signal import Signal
@@ -288,7 +288,7 @@ class Writer(WritePort):
         self._flusher.executor.drain()
         self._access.check_writable(store)
         if (error := self._access.last_error) is not None:
-            hint = "reads go on; free some space, then retry"
+            hint = remedy_for(error)
             raise ReadOnly(f"{self._access.path}: flush failed: {error}", cause=str(error), hint=hint) from error
 
     def _begin_memtable(self, store: WritableStore, slots: int = 0) -> None:

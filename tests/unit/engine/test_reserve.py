@@ -118,10 +118,11 @@ def test_the_files_of_an_edit_without_room_are_removed_at_once(tmp_path, monkeyp
         before = data_files()
         # A real disk cannot be made to run full exactly between a table and its record.
         patch.setattr(OsWritableFile, "write", refuse_manifests)
-        with pytest.raises(nokv.ReadOnly) as _kept_error:
+        with pytest.raises(nokv.ReadOnly) as kept_error:
             db.flush() if step == "flush" else db.compact()
         if sys.platform == "linux":  # A removed file keeps its space while it is mapped.
             assert not re.search(rf"{re.escape(str(tmp_path))}/\d+\.(sst|val) \(deleted\)", MAPS.read_text())
+        assert "reopen" in kept_error.value.hint
         assert (data_files() == before) == is_torn and dict(db.scan()) == rows
     with nokv.open(tmp_path) as db:
         db.compact()
