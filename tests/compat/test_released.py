@@ -12,7 +12,6 @@ import re
 import shlex
 import shutil
 import socket
-import subprocess
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -31,7 +30,6 @@ from nokv.local.cluster import LocalCluster, _reserve
 from nokv.local.site import decode_site
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.archives import extract
-from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
@@ -262,25 +260,5 @@ def test_a_cluster_with_a_lost_member_is_converted_by_the_command_that_it_names(
         else:  # It was not lost after all.
             cluster.start(lost)
             until(lambda: call("status", *target).returncode == 0, "the cluster is healthy", limit_s=120)
-    finally:
-        ok("cluster", "down", "--db", folder)
-
-
-@pytest.mark.e2e
-@pytest.mark.long(ci=True)
-@pytest.mark.timeout(600)
-def test_a_rolling_upgrade_converts_a_cluster_that_the_previous_release_runs_in_an_older_format(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    folder, want = stored_cluster("f9b6f63a", tmp_path)
-    try:
-        subprocess.run([environment_of(PREVIOUS) / "bin/nokv", "cluster", "up", "--db", folder, "--detach"], check=True)
-        refused = call("upgrade", "prepare", "store-1", "--db", folder)
-        assert refused.returncode and "nokv upgrade enable cluster-v5" in refused.stderr
-        assert "format cluster-v5 is on" in ok("upgrade", "restart", "--db", folder)
-        with nokv.connect(LocalCluster.load(folder).coordinator_addresses, timeout_s=60) as db:
-            assert digest(db.scan()) == want["plain"]
     finally:
         ok("cluster", "down", "--db", folder)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from nokv._version import __version__
 from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.maintenance.conversion import convert_without, heard_stores, required_members
 from nokv.admin.maintenance.facts import Facts, gather
@@ -16,7 +15,7 @@ from nokv.admin.maintenance.health import disruptions, judge
 from nokv.admin.maintenance.reports import FormatRow, ReleaseRow, UpgradeStatus
 from nokv.admin.maintenance.root_members import convert
 from nokv.cluster.clients.store import RegionStatus
-from nokv.cluster.control import FORMATS, NEWEST_FORMAT, PREVIOUS_RELEASE, is_too_old, no_rolling_upgrade
+from nokv.cluster.control import FORMATS, NEWEST_FORMAT, is_too_old, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.rpc.region import PeerRole
 
@@ -270,13 +269,10 @@ def _check_members(facts: Facts, processes: list[ReleaseRow], without: Collectio
 
 
 def _check_converted(status: UpgradeStatus) -> None:
-    """Raise unless the cluster has the newest format, without which a restarted store would not serve."""
-    if status["enabled"]:
-        return
-    problem = f"the cluster does not have the format {NEWEST_FORMAT} yet, and this release serves in no other"
-    if any(one["role"] == "coordinator" and one["release"] == __version__ for one in status["processes"]):
-        raise NotYet("; ".join([problem, *status["blockers"]]))  # That coordinator is converting it.
-    raise PreconditionFailed(f"{problem}; release {PREVIOUS_RELEASE} runs with it too", hint=convert_without([]))
+    """Raise NotYet while a coordinator converts the cluster, because a restarted store would not serve until then."""
+    if not status["enabled"]:
+        problem = f"the cluster does not have the format {NEWEST_FORMAT} yet, and this release serves in no other"
+        raise NotYet("; ".join([problem, *status["blockers"]]))
 
 
 def _check_settled(facts: Facts) -> None:

@@ -188,6 +188,7 @@ class Machines:
         for readiness.
         """
         self.stop(node, unit)
+        (self._top / f"machine-{node}").mkdir(exist_ok=True)  # The unit's StateDirectory does this.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("NOKV_")}
         with open(self._top / f"{unit}-{node}.log", "ab") as log:
             self._running[node, unit] = subprocess.Popen(words, stdout=log, stderr=log, env=environment)
@@ -293,7 +294,7 @@ def watched(coordinators: list[str]) -> Iterator[None]:
     assert counted == list(range(1, len(counted) + 1))
 
 
-@pytest.mark.parametrize("old", [pytest.param("0.8.0", marks=pytest.mark.long(ci=True)), "0.7.0"], indirect=True)
+@pytest.mark.parametrize("old", [pytest.param("0.9.0", marks=pytest.mark.long(ci=True)), "0.8.0"], indirect=True)
 def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
     (settings, _), (link, prepare, *_), _ = blocks("A rolling upgrade")
     link_old = link.replace("/new", "/old")
@@ -327,7 +328,9 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
 
     # Now it is the old server that has to give way.
     machines.run([link_old, "systemctl restart nokv-store"], 3)
-    assert "upgrade it to the release of the other servers" in machines.last_words(3, "nokv-store")
+    assert re.search(
+        "upgrade it to the release of the other|cannot run beside it", machines.last_words(3, "nokv-store")
+    )
 
 
 @pytest.mark.long(ci=True)

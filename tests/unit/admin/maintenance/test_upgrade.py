@@ -134,8 +134,6 @@ def test_a_store_that_sends_heartbeats_is_not_left_out(cluster, conversions, sto
 @pytest.mark.parametrize("name", ["store-1", "meta-root-1"])
 def test_no_store_is_restarted_in_a_cluster_that_has_an_older_format(cluster, name):
     previous = reporting("0.10.0.dev0", FORMATS[:-1])
-    with pytest.raises(nokv.PreconditionFailed, match="nokv upgrade enable cluster-v5 --confirm cluster-v5"):
-        cluster(previous, roots=[previous], coordinator=previous).using(wait_s=60).run(upgrade.prepare_restart, name)
     with pytest.raises(DeadlineExceeded, match="does not have the format cluster-v5 yet"):  # It waits for that.
         cluster(previous, roots=[previous]).run(upgrade.prepare_restart, name)
 
