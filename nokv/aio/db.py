@@ -110,7 +110,8 @@ class AsyncDB(Reads, Writes):
                     inner = self._target.transaction(sync=sync, isolation=isolation)
                     txn = AsyncTransaction(self._host, inner)
                     try:
-                        answer = await function(txn)
+                        with Scope(self._target, inner):
+                            answer = await function(txn)
                         try:
                             if not inner.closed:
                                 await txn.commit()
@@ -139,10 +140,10 @@ class AsyncDB(Reads, Writes):
         self, attempts: Attempts, turn: Turn, scope: Scope, txn: Transaction, error: Conflict
     ) -> None:
         """Wait until the next attempt may begin: behind the calls that have lost on the same key, or for priority."""
-        if len(txn._lost_reads) + len(scope.writes or ()) <= INLINE_RANGES_MAX and not attempts.wants_priority:
-            attempts.note_loss(txn, error, scope)
+        if len(txn._lost_reads) <= INLINE_RANGES_MAX and not attempts.wants_priority:
+            attempts.note_loss(txn, error)
         else:
-            await self._host.call(partial(attempts.note_loss, txn, error, scope))
+            await self._host.call(partial(attempts.note_loss, txn, error))
         if not attempts.wants_priority:
             await turn.wait_async(contended_key(txn))
             attempts.may_begin(scope)

@@ -41,6 +41,11 @@ class Reads:
     _host: Host
     _target: Any  # a DB, Family, Snapshot or SnapshotFamily
 
+    @property
+    def _home(self) -> frozenset[str] | None:
+        """See `check_same_database`."""
+        return getattr(self._target, "_home", None)
+
     async def contains(self, key: Buffer) -> bool:
         """Return True if `key` has a value."""
         return await self.get(key, UNREAD) is not UNREAD
@@ -330,7 +335,7 @@ class Writes:
         prefix: Buffer | None = None,
         sync: bool | None = None,
     ) -> None:
-        """Delete every key with start <= key < end, or with this prefix. None means no bound. This writes a single
+        """Delete every key with start <= key < end, or with this prefix. One bound may be None. This writes a single
         record."""
         await self._host.write(
             None, self._target.delete_range, copied(start), copied(end), prefix=copied(prefix), sync=sync

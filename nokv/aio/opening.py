@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import os
-import threading
 from collections.abc import Generator
 from types import TracebackType
 from typing import Any
@@ -13,12 +13,17 @@ from nokv.aio.db import AsyncDB
 from nokv.aio.threads import Host, outcome
 from nokv.engine.db import DB
 from nokv.engine.opening import open_db
+from nokv.env.paths import expand_home
 
 __all__ = ["async_form_of", "open"]
 
 Path = str | os.PathLike[str]
 
 THREADS = 4
+
+_abandoned: dict[concurrent.futures.Future[None], Path] = {}
+"""The cancelled opens that have not released their directories yet."""
+os.register_at_fork(after_in_child=_abandoned.clear)
 
 
 def open(path: Path, *, threads: int = THREADS, **options: Any) -> Opening:
@@ -47,34 +52,27 @@ class Opening:
 
     async def _open(self) -> AsyncDB:
         host = Host(self._threads)
-        # A cancellation cannot stop the thread. So whichever comes second, the end of the open or the cancellation,
-        # closes the directory.
-        mutex = threading.Lock()
-        opened: list[DB] = []
-        abandoned = False
-
-        def open_on_thread() -> DB:
-            db = open_db(self._path, **self._options)
-            with mutex:
-                opened.append(db)
-                if abandoned:
-                    db.close()
-            return db
-
-        future = host.submit(open_on_thread)
+        future = host.submit(self._open_on_thread, _abandoned.copy())
         try:
             db = await outcome(future)
         except asyncio.CancelledError:
-            with mutex:
-                abandoned = True
-            if opened:
-                await host.close(opened[0].close)
+            # A cancellation cannot stop the thread, so the directory is closed as soon as it is open.
+            closing = host.submit(_close_when_open, future)
+            _abandoned[closing] = self._path
+            closing.add_done_callback(lambda ended: _abandoned.pop(ended, None))
             host.pool.shutdown(wait=False)
+            if future.done():
+                await outcome(closing)
             raise
         except BaseException:
             host.pool.shutdown(wait=False)
             raise
         return AsyncDB(host, db)
+
+    def _open_on_thread(self, abandoned: dict[concurrent.futures.Future[None], Path]) -> DB:
+        """Open the directory, after the cancelled opens that would keep it locked."""
+        concurrent.futures.wait([ended for ended, path in abandoned.items() if _real(path) == _real(self._path)])
+        return open_db(self._path, **self._options)
 
     async def __aenter__(self) -> AsyncDB:
         self._db = await self._open()
@@ -85,3 +83,12 @@ class Opening:
     ) -> None:
         assert self._db is not None
         await self._db.close()
+
+
+def _close_when_open(opening: concurrent.futures.Future[DB]) -> None:
+    if opening.exception() is None:
+        opening.result().close()
+
+
+def _real(path: Path) -> str:
+    return os.path.realpath(expand_home(os.fsdecode(path)))

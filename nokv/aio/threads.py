@@ -251,7 +251,8 @@ async def outcome[T](future: concurrent.futures.Future[T]) -> T:
     """Wait for the result of `future`. If the waiting task is cancelled, the call behind `future` continues."""
     waited = asyncio.wrap_future(future)
     waited.add_done_callback(_take_exception)
-    return await asyncio.shield(waited)
+    await asyncio.wait([waited])  # After a cancellation, `shield` would log the exception even though it is taken.
+    return waited.result()
 
 
 def _take_exception(future: asyncio.Future[Any]) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast, overload
 
+from nokv._ext.base.scopes import Outside, Scope
 from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
@@ -30,10 +32,17 @@ class AsyncTransaction:
 
     A cancelled commit may or may not have happened."""
 
+    _block: Scope | None = None  # the scope of `async with`
+
     def __init__(self, host: Host, inner: Transaction) -> None:
         self._host = host
         self._inner = inner
         self._calls = TransactionCalls(host)
+
+    @property
+    def _home(self) -> frozenset[str] | None:
+        """See `check_same_database`."""
+        return self._inner._home
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if there is a value under `key`."""
@@ -63,18 +72,25 @@ class AsyncTransaction:
         return DONE
 
     def clear(self, family: FamilyLike = None) -> Done:
-        return self.delete_range(family=family)
+        return self.delete_range(prefix=b"", family=family)
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
+        return Outside(self._inner)
 
     @property
     def closed(self) -> bool:
         return self._inner.closed
 
     async def __aenter__(self) -> AsyncTransaction:
+        self._block = self._block or Scope(self._host.database, self._inner).__enter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._block is not None:
+            self._block.close()
         if kind is None and not self._inner.closed:
             await self.commit()
         elif not self._inner.closed:
@@ -196,7 +212,7 @@ class AsyncTransaction:
 
     def put_many(
         self,
-        pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
+        pairs: Iterable[tuple[Buffer, BytesLike]] | Mapping[bytes, bytes],
         family: FamilyLike = None,
         *,
         ttl: Ttl = None,

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Self
 
 from nokv.api.changes import Change
+from nokv.api.types import Timeout
+from nokv.api.units import seconds
 from nokv.engine.watch import Watcher
 from nokv.engine.watch_hub import WatchHub
 
@@ -17,6 +19,8 @@ __all__ = ["AsyncWatcher"]
 
 BATCH_MAX = 256
 """Other tasks get to run after this many changes, even if more are ready."""
+CATCH_UP_S = 0.001
+"""The interval at which a `poll` whose time is over looks whether the hub has read the earlier writes."""
 
 
 class AsyncWatcher:
@@ -35,6 +39,20 @@ class AsyncWatcher:
     def sequence(self) -> int:
         """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
         return self._subscription.sequence
+
+    async def poll(self, timeout_s: Timeout = 0) -> Change | None:
+        """Return the next change, or None after `timeout_s` seconds or a `close`."""
+        try:
+            async with asyncio.timeout(None if timeout_s is None else seconds(timeout_s, "timeout_s")):
+                return await anext(self, None)
+        except TimeoutError:
+            pass
+        # As a blocking watcher does, return a change that was written before, even if the hub has yet to read it.
+        newest = 0 if self._is_ready() else self._subscription.newest_sequence()
+        while not self._is_ready() and self.sequence < newest:
+            self._subscription.ask()
+            await asyncio.sleep(CATCH_UP_S)
+        return await anext(self, None) if self._is_ready() else None
 
     def __aiter__(self) -> Self:
         return self

@@ -8,7 +8,7 @@ A range is a pair (first, last) that stands for first <= key < last. A `last` of
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from operator import index
 from typing import Any
 
@@ -23,6 +23,7 @@ __all__ = [
     "buffer_of",
     "check_bulk",
     "check_isolation",
+    "check_same_database",
     "check_sequence",
     "check_version",
     "copied",
@@ -35,6 +36,7 @@ __all__ = [
     "scan_range",
     "several",
     "successor",
+    "unbounded_delete",
     "wrong_version",
 ]
 
@@ -96,11 +98,11 @@ def copied_pair(pair: Any) -> Any:
 
 
 def copied_pairs(pairs: Any) -> Any:
-    """Copy a dict, or a list or tuple of pairs, for a call on another thread.
+    """Copy a dict or a similar mapping, or a list or tuple of pairs, for a call on another thread.
 
     Any other iterable may wait for a file, so it is left to that thread, which copies each pair as it takes it. It is
     returned as an iterator, which a cancellation can stop."""
-    if isinstance(pairs, dict):
+    if not isinstance(pairs, IN_MEMORY) and isinstance(pairs, Mapping):
         pairs = pairs.items()
     if isinstance(pairs, IN_MEMORY):
         return list(map(copied_pair, pairs))
@@ -164,10 +166,33 @@ def deleted_range(start: Buffer | None, end: Buffer | None, prefix: Buffer | Non
             raise UsageError("a prefix is a range of its own", hint="give start and end, or prefix=")
         prefix = as_bytes(prefix, "prefix")
         return prefix, successor(prefix)
+    if start is None and end is None:
+        raise unbounded_delete()
     first, last = _bounds(start, end)
     if last is not None and first > last:
         raise UsageError("the range's start is after its end", hint="a range is start <= key < end")
     return first, last
+
+
+def unbounded_delete() -> UsageError:
+    """Return the error of a `delete_range` without any bound, which is usually a missing value and not an intention."""
+    return UsageError(
+        "delete_range needs a start, an end or a prefix; nothing was deleted",
+        hint='clear() deletes every key. In a batch, delete_range(prefix=b"") does',
+    )
+
+
+def check_same_database(handle: object, other: object) -> None:
+    """Raise UsageError if two handles belong to different databases.
+
+    A handle's `_home` has the real path of its directory, or the addresses of its servers. An object without one, such
+    as a new `WriteBatch`, belongs to no database."""
+    home, other_home = getattr(handle, "_home", None), getattr(other, "_home", None)
+    if home is not other_home and home is not None and other_home is not None and home.isdisjoint(other_home):
+        raise UsageError(
+            f"a handle of {', '.join(sorted(home))} cannot be used in the database {', '.join(sorted(other_home))}",
+            hint="take the family or the view from that database, as in other.family(name).typed(...)",
+        )
 
 
 def _bounds(start: Buffer | None, end: Buffer | None) -> Range:

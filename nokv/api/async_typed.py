@@ -284,7 +284,7 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
 
     async def clear(self, **options: Unpack[WriteOptions]) -> None:
         """Delete every key."""
-        await self.raw.delete_range(None, None, **options)
+        await self.raw.delete_range(prefix=b"", **options)
 
     async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none. Other tasks run while an iterator is being read."""
@@ -373,7 +373,8 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
 
     def clear(self, **options: Unpack[WriteOptions]) -> Done:
         """Delete every key at the commit."""
-        return self.delete_range(**options)
+        self.raw.delete_range(prefix=b"", **options)
+        return DONE
 
     def update(self, other: Any = (), /, **more: Any) -> Done:
         """Store the items of a mapping or an iterable of pairs at the commit."""
@@ -437,12 +438,15 @@ class _Checked(Done):
 
 
 class DecodedScan[T](AsyncIterator[T]):
-    """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation."""
+    """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation.
+
+    An item that cannot be decoded raises, and the scan goes on with all the others."""
 
     def __init__(self, scan: Any, decode: Callable[[Any], T], check: ZoneCheck | None = None) -> None:
         self._scan = scan
         self._decode = decode
         self._check = check  # None once it has passed
+        self._fetched: list[Any] = []  # the other items of a `fetch` that has met such an item
 
     def __aiter__(self) -> Self:
         return self
@@ -451,18 +455,26 @@ class DecodedScan[T](AsyncIterator[T]):
         if self._check is not None:
             await self._check.run_async()
             self._check = None
-        return self._decode(await anext(self._scan))
+        return self._decode(self._fetched.pop(0) if self._fetched else await anext(self._scan))
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
         if self._check is not None:
             await self._check.run_async()
             self._check = None
-        return list(map(self._decode, await self._scan.fetch(count)))
+        self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
+        decoded: list[T] = []
+        try:
+            decoded.extend(map(self._decode, self._fetched[: max(count, 0)]))
+        except Exception:
+            del self._fetched[len(decoded)]
+            raise
+        del self._fetched[: len(decoded)]
+        return decoded
 
     async def close(self) -> None:
         """Release what the scan holds."""
-        self._check = None
+        self._check, self._fetched = None, []
         await self._scan.close()
 
     aclose = close

@@ -128,6 +128,13 @@ class AsyncTypedWatcher[K, V](_Decoding[K, V]):
         super().__init__(raw, codec)
         self._check = check
 
+    async def poll(self, timeout_s: Timeout = 0) -> TypedChange[K, V] | None:
+        """Return the next change, or None after `timeout_s` seconds or a `close`."""
+        if self._check is not None:
+            await self._check()
+        change = await self.raw.poll(timeout_s)
+        return None if change is None else self._decoded(change)
+
     def __aiter__(self) -> Self:
         return self
 

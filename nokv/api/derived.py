@@ -5,13 +5,14 @@ A store's own `pop`, `popitem`, `setdefault`, `increment` and `touch` run those 
 
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, cast, overload
+from types import CoroutineType
+from typing import Any, NamedTuple, NoReturn, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
-from nokv.errors import AmbiguousTimestamp, Conflict, NotFound
+from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
 
 __all__ = [
     "DONE",
@@ -23,6 +24,7 @@ __all__ = [
     "count_async_rows",
     "count_rows",
     "popped",
+    "refuse_coroutine",
     "run_async_transaction",
     "run_transaction",
     "update_batches",
@@ -150,6 +152,8 @@ def run_transaction[T](begin: Callable[[], Any], function: Callable[[Any], T], l
             retried: type[Conflict] = AmbiguousTimestamp
             try:
                 answer = function(transaction)
+                if isinstance(answer, CoroutineType):
+                    refuse_coroutine(answer)
                 retried = Conflict
                 if not transaction.closed:
                     transaction.commit()
@@ -157,6 +161,15 @@ def run_transaction[T](begin: Callable[[], Any], function: Callable[[Any], T], l
             except retried as error:
                 transaction.rollback()
                 lost(error)
+
+
+def refuse_coroutine(answer: CoroutineType[Any, Any, Any]) -> NoReturn:
+    """Raise the error of a blocking `run` whose function has returned a coroutine, and so has done nothing yet."""
+    answer.close()
+    raise UsageError(
+        "the run of a blocking handle cannot await an async function; nothing was written",
+        hint="pass a plain function, or use nokv.aio.open or nokv.connect_async",
+    )
 
 
 class TransactionHooks(NamedTuple):

@@ -18,9 +18,9 @@ engine/claims.py keeps the claims of a directory, and cluster/raftstore/kv/claim
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-from nokv.api.ranges import contains, first_overlap, merged, widened
+from nokv.api.ranges import contains, merged, widened
 from nokv.api.types import Range
 from nokv.errors import AmbiguousTimestamp, Conflict, UsageError
 
@@ -44,9 +44,6 @@ GIVE_UP_LOSSES, GIVE_UP_S = 10, 60.0
 REFUSED_S, REFUSED_S_MAX = 0.1, 1.0
 """The first and the longest pause while a region keeps refusing new snapshots, which it may do for a few seconds."""
 SHOWN_KEY_BYTES = 64
-
-OwnWrite = tuple[object, bytes, bytes | None]
-"""The handle and the range of a write that the function has made outside its transaction."""
 
 
 def check_attempts(attempts_max: int) -> None:
@@ -82,7 +79,6 @@ class Losses:
         self._wasted_s = 0.0  # the time of all attempts, without the pauses between them
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
         self._lapses = 0
-        self._own_losses = 0  # the attempts whose function has written a key that it has read, through another handle
         self._refusals = 0  # the latest attempts in a row whose snapshot a region has refused
         self._has_warned = False
 
@@ -97,26 +93,6 @@ class Losses:
         if self._refusals < 2:
             return 0.0
         return min(REFUSED_S * 2.0 ** min(self._refusals - 2, 10), REFUSED_S_MAX)
-
-    def check_own_writes(
-        self, reads: list[Range], writes: Sequence[OwnWrite], handle: object, user_key: Callable[[bytes], bytes]
-    ) -> None:
-        """Raise UsageError if the function has written one of its `reads` outside its transaction.
-
-        Another handle of the same database may stand for another user, as it does in a test. Its writes are therefore
-        taken for the mistake only when they keep coming."""
-        read = merged(reads)
-        key = first_overlap(read, [(first, end) for writer, first, end in writes if writer is handle])
-        if key is None:
-            key = first_overlap(read, [(first, end) for _, first, end in writes])
-            self._own_losses += key is not None
-            if key is None or self._own_losses <= FREE_ATTEMPTS:
-                return
-        raise UsageError(
-            f"the function of run has written {_shown(user_key(key))} outside its transaction, which has also read it:"
-            " that write has happened, and the transaction has not",
-            hint="write through the transaction, as in txn.put(...) or view.within(txn)[key] = ...",
-        )
 
     def add(self, error: Conflict, used: list[Range], attempt_s: float, now_s: float) -> None:
         """Count an attempt that has `used` these keys, and plan the next one. Raise `error` if there is none."""

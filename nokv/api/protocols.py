@@ -75,6 +75,9 @@ class Watcher(_Watching, Protocol):
 class AsyncWatcher(_Watching, Protocol):
     """An asynchronous iterator of changes, which an `async with` block closes."""
 
+    async def poll(self, timeout_s: Timeout = 0) -> Change | None:
+        """Return the next change, or None after `timeout_s` seconds or a `close`."""
+
     def __aiter__(self) -> Self: ...
     async def __anext__(self) -> Change: ...
     async def __aenter__(self) -> Self: ...
@@ -256,6 +259,9 @@ class Transaction(Reader, Protocol):
 
     def delete_many(self, keys: Keys, /, *, family: FamilyLike = None) -> None:
         """Delete these keys at the commit."""
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
 
     def commit(self) -> None:
         """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""
@@ -462,6 +468,9 @@ class AsyncTransaction(AsyncReader, Protocol):
 
     def delete_many(self, keys: Keys, /, *, family: FamilyLike = None) -> None:
         """Delete these keys at the commit."""
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
 
     async def commit(self) -> None:
         """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""

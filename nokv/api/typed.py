@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 from nokv._ext.typed.rows import RowCodec
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.aliases import without_alias
-from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
+from nokv.api.arguments import IN_MEMORY, as_bytes, check_same_database, copied, several
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
@@ -184,6 +184,7 @@ class View[K, V]:
                 "within() takes a view of a store or a family into a transaction, a batch or a snapshot",
                 hint="db.typed(...).within(txn)",
             )
+        check_same_database(self.raw, handle)
         if not hasattr(self.raw, "name"):  # the plain family
             return handle
         # A transaction or a batch takes the family with each call. A snapshot has a handle for it.
@@ -327,7 +328,7 @@ class Typed[K, V](View[K, V], MutableMapping[K, V]):
     ) -> WrappedScan[Any]:
         decode, options = self._item_decoder(options)
         found = self._checked_range(start, end, prefix, after, options).scan(self.raw, options)
-        return WrappedScan(map(decode, found), found)
+        return WrappedScan(iter(found), found, decode)
 
     def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
@@ -350,8 +351,8 @@ class Typed[K, V](View[K, V], MutableMapping[K, V]):
         self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
 
     def clear(self) -> None:
-        """Delete every key, as the handle's `delete_range` does."""
-        self.raw.delete_range(None, None)  # no start and no end
+        """Delete every key, as the handle's `clear` does."""
+        self.raw.delete_range(prefix=b"")  # A batch has this too, while its `clear` discards its writes.
 
     def __getitem__(self, key: K) -> V:
         # `dict(view)` asks for each key that a scan has just yielded, so the scan's value is used (`merging.py`).

@@ -1,6 +1,6 @@
 """Type aliases that all stores share. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import timedelta as timedelta
 from typing import TYPE_CHECKING, Literal
 
@@ -25,7 +25,7 @@ else:
     BytesLike = Buffer
     FamilyLike = object
 
-Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
+Pairs = Iterable[tuple[Buffer, BytesLike]] | Mapping[bytes, bytes]
 
 # `get(key, UNREAD)` is a test of presence. A directory then returns True instead of a copy of the value.
 UNREAD = object()

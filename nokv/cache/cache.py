@@ -34,6 +34,7 @@ from importlib import import_module
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, cast
 
+from nokv._ext.base.scopes import Outside
 from nokv._ext.shared.cacheget import CacheCore
 from nokv.api.arguments import several
 from nokv.api.numeric import python_scalar
@@ -227,7 +228,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         try:
             if self.read_only:
                 store.check_writable()
-            size = self._entries.put(db, name, entry, expires_ms)
+            with Outside():
+                size = self._entries.put(db, name, entry, expires_ms)
         except NoKVError as error:
             put = functools.partial(self._entries.put, name=name, entry=entry, expires_ms=expires_ms)
             size = store.retry(put, db, error)

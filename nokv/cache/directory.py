@@ -22,6 +22,7 @@ from time import monotonic
 from typing import Any
 
 import nokv
+from nokv._ext.base.scopes import Outside
 from nokv.cache.codec import Malformed
 from nokv.cache.diskcache_files import require_no_entries
 from nokv.cache.keyspace import database_of
@@ -251,7 +252,8 @@ class DirectoryStore(Store):
                 stack.callback(txn.rollback)
                 batch = Batch(self, txn)
                 yield batch
-                txn.commit()
+                with Outside():
+                    txn.commit()
         except (Corruption, ReadOnly) as error:
             # The program's block may have used another database, whose errors say nothing about this one.
             is_ours = self.location in f"{error} {getattr(error, 'path', '')}"

@@ -21,6 +21,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 import nokv
+from nokv._ext.base.scopes import Outside
 from nokv._ext.shared.cacheget import StoreCore
 from nokv.cache.keyspace import FamilyKeys, database_of, key_prefix
 from nokv.cache.placement import find_keyspace, make_keyspace
@@ -118,7 +119,8 @@ class Store(StoreCore):
             return keyspace
         if not self.read_only:
             settings = encode_settings(self.settings)
-            return make_keyspace(db, self.prefix, settings, holds_only_caches=self._holds_only_caches(db))
+            with Outside():
+                return make_keyspace(db, self.prefix, settings, holds_only_caches=self._holds_only_caches(db))
         from nokv.cache.earlier import EarlierKeys
 
         return EarlierKeys(db, self.prefix)  # a cache of release 0.3.0 has no settings
@@ -140,13 +142,14 @@ class Store(StoreCore):
     # -- calls --------------------------------------------------------------------------------------------------------
     def run[T](self, operation: Callable[[Any], T]) -> T:
         """Return `operation(db)`. If the database has to be opened or replaced, do that, and call it again."""
-        if monotonic() > self.due:
-            self.attend()
-        db = self.db
-        try:
-            return operation(db)
-        except NoKVError as error:
-            return self.retry(operation, db, error)
+        with Outside():  # The program may be inside a transaction of the same database.
+            if monotonic() > self.due:
+                self.attend()
+            db = self.db
+            try:
+                return operation(db)
+            except NoKVError as error:
+                return self.retry(operation, db, error)
 
     def write[T](self, operation: Callable[[Any], T]) -> T:
         """Return `operation(transaction)`, and commit."""
@@ -160,7 +163,8 @@ class Store(StoreCore):
                 break
             db = self.db
             try:
-                return operation(db)
+                with Outside():
+                    return operation(db)
             except NoKVError as again:
                 error = again
         raise error
@@ -245,7 +249,8 @@ class Store(StoreCore):
         Raises Unavailable if the cluster does not answer, so that the call that follows need not wait for it too."""
         self.due = monotonic() + NOTE_S
         try:
-            self._exchange(self.db)
+            with Outside():
+                self._exchange(self.db)
         except Indeterminate as error:  # The caller's own write has not begun, so its outcome is not in doubt.
             if not self._loaded:
                 self.due = 0.0

@@ -21,11 +21,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, checked_slices, decode_batch, expiry_after
-from nokv._ext.base.scopes import note_keys, note_ranges
+from nokv._ext.base.scopes import check_write
 from nokv.api.arguments import (
     IN_MEMORY,
     as_bytes,
     check_bulk,
+    check_same_database,
     check_version,
     copied,
     deleted_range,
@@ -49,7 +50,6 @@ from nokv.client.keyspaces import (
     family_of_batch_id,
     raw_range,
     resolve,
-    stored_ranges,
     unwrap_conflict,
 )
 from nokv.client.txn.attempts import Attempts
@@ -176,12 +176,12 @@ class AsyncWrites(AsyncReads):
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
         backend = self.backend
+        check_write(backend)
         raw = self._space.wrap(key)
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is not None:
             return await self._write_expecting(raw, value, expect, ttl_ms, timeout_s)
-        note_keys(backend, (raw,))
         if ttl_ms is None:
             await backend.write_one(raw, value, timeout_s)
         else:
@@ -193,11 +193,11 @@ class AsyncWrites(AsyncReads):
     ) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         backend = self.backend
+        check_write(backend)
         raw = self._space.wrap(as_bytes(key))
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is None:
-            note_keys(backend, (raw,))
             await backend.write_one(raw, None, timeout_s)
         else:
             await self._write_expecting(raw, None, expect, None, timeout_s)
@@ -213,7 +213,6 @@ class AsyncWrites(AsyncReads):
         except Conflict as error:
             unwrap_conflict(backend, error)
             raise
-        note_keys(backend, (raw,))
         return version
 
     async def put_many(
@@ -239,6 +238,7 @@ class AsyncWrites(AsyncReads):
             await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
             return
 
+        check_write(self.backend)
         given: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
         if not isinstance(given, IN_MEMORY):  # It may be slow, so it is read one pair at a time.
             given = [pair async for (pair,) in paced(checked_slices(given, 1, 1))]
@@ -246,7 +246,6 @@ class AsyncWrites(AsyncReads):
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)
-        note_keys(backend, (key for key, _ in items))
         if len(items) > 1:
             await backend.put_whole(items, ttl_ms, deadline)
         elif ttl_ms is None:  # A single pair is atomic on every server.
@@ -269,16 +268,16 @@ class AsyncWrites(AsyncReads):
         sync: object = None,
         timeout_s: Timeout = None,
     ) -> None:
-        """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound."""
+        """Delete every key with start <= key < end, or with this prefix, atomically. One bound may be None."""
         self.backend.deadlines.check_open()
         if (bounds := raw_range(self._space, deleted_range(start, end, prefix))) is not None:
+            check_write(self.backend)
             await fix_read_points(self.backend)
-            note_ranges(self.backend, stored_ranges(self.backend, [bounds]))
             await self.backend.delete_range(*bounds, timeout_s)
 
     async def clear(self, *, sync: object = None, timeout_s: Timeout = None) -> None:
-        """Delete every key, as `delete_range()` does."""
-        await self.delete_range(timeout_s=timeout_s)
+        """Delete every key, as `delete_range` deletes a range."""
+        await self.delete_range(prefix=b"", timeout_s=timeout_s)
 
     async def compact(
         self, start: Buffer | None = None, end: Buffer | None = None, *, timeout_s: Timeout = None
@@ -338,7 +337,7 @@ class AsyncWrites(AsyncReads):
         added = addition(by)
         ttl_ms = milliseconds(ttl, ttl_ms)
         backend, space = self.backend, self._space
-        note_keys(backend, (space.wrap(key),))
+        check_write(backend)
         if backend.counters is None:
             from nokv.client.counters import Counters
 
@@ -377,6 +376,7 @@ class AsyncWrites(AsyncReads):
         self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[T]], timeout_s: Timeout = None
     ) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
+        check_write(self.backend)
         isolation = self.backend.one_key_isolation
         return await self._run(lambda txn: function(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
 
@@ -396,7 +396,7 @@ class AsyncClusterFamily(AsyncWrites):
     @property
     def _family(self) -> BatchFamily:
         """The object that a `WriteBatch` stores for this handle."""
-        return batch_family(self._space)
+        return batch_family(self._space, self._home)
 
     def __repr__(self) -> str:
         return f"<Family {self.name!r} id={self.id}>"
@@ -508,6 +508,8 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         """Apply the operations of a `nokv.WriteBatch` atomically, in their order. `sync` and `log` are ignored."""
         if not isinstance(batch, WriteBatch):
             raise TypeError(f"write takes a WriteBatch, not {type(batch).__name__}")
+        for family in batch._handles:
+            check_same_database(family, self)
         async with self.write_batch(timeout_s=timeout_s) as txn:
             # Decode the batch, and repeat each operation in a transaction. `spaces` caches its families by id.
             spaces: dict[int, Keyspace] = {}
@@ -547,6 +549,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
     async def drop_family(self, name: str, *, timeout_s: Timeout = None) -> None:
         """Delete a family and all its keys atomically. Its handles raise NotFound afterwards."""
         deadline = self.backend.deadlines.deadline(timeout_s)
+        check_write(self.backend)
         await fix_read_points(self.backend)
         await self.backend.drop_family(name, deadline)
 

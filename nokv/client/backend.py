@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from itertools import count
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
@@ -171,10 +172,15 @@ class Backend(ABC):
     def url(self) -> str:
         """The address at which another process finds these servers. It may contain a password."""
 
+    @cached_property
+    def _location(self) -> frozenset[str]:
+        """Clients that share one of these addresses use the same database (_ext/base/scopes.pyx)."""
+        return frozenset(self.deadlines.servers)
+
     @property
-    def _location(self) -> object:
-        """A value that the clients of the same servers have in common (_ext/base/scopes.pyx)."""
-        return self.deadlines.servers
+    def _home(self) -> frozenset[str]:
+        """See `check_same_database`."""
+        return self._location
 
     @abstractmethod
     def _unconnected(self) -> Backend:

@@ -22,6 +22,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
+from nokv._ext.base.scopes import Outside, check_write
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import check_bulk, copied
 from nokv.api.derived import MISSING, TransactionMethods
@@ -73,6 +74,11 @@ class Wrapper:
     def __init__(self, live: Callable[[], LoopThread], inner: Any) -> None:
         self._live = live
         self._inner = inner
+
+    @property
+    def _home(self) -> frozenset[str] | None:
+        """See `check_same_database`."""
+        return getattr(self._inner, "_home", None)
 
     def _here[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result.
@@ -299,7 +305,9 @@ class BlockingWrites(BlockingReads, StoredMapping):
     def _atomically[T](self, function: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self._inner.backend.one_key_isolation
-        return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
+        check_write(self._inner.backend)
+        with Outside():  # This is one write, which a signal handler may interrupt with its own.
+            return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
         """Wait for the snapshot or the commit id of an asyncio transaction, and return its blocking form."""
@@ -655,6 +663,10 @@ class ClusterTransaction(Wrapper, TransactionMethods):
 
     typed = blocking_typed
 
+    def outside(self) -> contextlib.AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
+        return self._inner.outside()
+
     def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
         self._inner.forget()
@@ -663,6 +675,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
         refuse_copy(self)
 
     def __enter__(self) -> Self:
+        self._inner._enter_block()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:

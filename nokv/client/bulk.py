@@ -15,7 +15,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from nokv._ext.base.batch import checked_pairs, checked_slices, expiry_after
-from nokv._ext.base.scopes import note_keys
+from nokv._ext.base.scopes import check_write
 from nokv.api.derived import update_batches
 from nokv.api.types import Pairs, Timeout
 from nokv.client.backend import Backend, Pair
@@ -65,6 +65,7 @@ class BulkLoad:
     def __init__(self, backend: Backend, space: Keyspace, ttl_ms: int | None, timeout_s: Timeout) -> None:
         if ttl_ms is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
+        check_write(backend)
         self._backend = backend
         self._space = space
         self._ttl_ms = ttl_ms
@@ -124,7 +125,6 @@ class BulkLoad:
     async def _add(self, pairs: list[Pair]) -> None:
         """Start to write a slice, or keep it to join the next one if its keys are scattered over many regions."""
         pairs = self._space.wrap_pairs(pairs)
-        note_keys(self._backend, (key for key, _ in pairs))
         self._joined.append(pairs)
         regions = self._backend.regions_of(key for key, _ in pairs[:SAMPLED_KEYS]) if self._ttl_ms is None else 1
         if len(self._joined) >= min(regions // REGIONS_FOR_A_SLICE, JOINED_MAX):

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
 from nokv._ext.base.batch import ForeignFamily
-from nokv.api.arguments import is_empty
+from nokv.api.arguments import check_same_database, is_empty
 from nokv.api.types import FamilyLike, Range
 from nokv.client.backend import Backend
 from nokv.cluster.keyspace import (
@@ -40,7 +40,6 @@ __all__ = [
     "resolve",
     "stored_ranges",
     "unwrap_conflict",
-    "user_key",
 ]
 
 Family = Keyspace | str | int
@@ -54,6 +53,7 @@ class BatchFamily(ForeignFamily):
     this object, and the number is free again when no batch does."""
 
     space: Keyspace
+    _home: frozenset[str]
 
 
 _in_batches: WeakValueDictionary[int, BatchFamily] = WeakValueDictionary()  # by their one-byte numbers
@@ -66,6 +66,7 @@ def family_of(backend: Backend, family: FamilyLike) -> Family:
         return backend.plain
     if isinstance(family, str):
         check_family_name(family)
+    check_same_database(family, backend)
     space = getattr(family, "_space", family)  # A handle has its keyspace. A name or an id stays as it is.
     if not isinstance(space, (Keyspace, str, int)):
         raise UsageError(f"{family!r} is not a family of a cluster", hint="pass db.family(name), or the name")
@@ -104,11 +105,6 @@ def stored_ranges(backend: Backend, bounds: Iterable[KeyRange]) -> list[Range]:
     return [(low, high or None) for low, high in bounds]
 
 
-def user_key(backend: Backend, raw: bytes) -> bytes:
-    """Return the key that a raw key has in its family."""
-    return raw[PREFIX_BYTES:] if backend.plain is PLAIN and in_area(raw) else backend.plain.unwrap(raw)
-
-
 def unwrap_conflict(backend: Backend, error: Conflict) -> None:
     """Replace the raw keys that `error` names by the keys of their family."""
     raw, end, space = error.first, error.end, backend.plain
@@ -122,11 +118,11 @@ def unwrap_conflict(backend: Backend, error: Conflict) -> None:
     error.args = (error.args[0].replace(repr(raw[:64]), repr(error.first[:64])), *error.args[1:])
 
 
-def batch_family(space: Keyspace) -> BatchFamily:
-    """Return the object that stands for `space` in every `nokv.WriteBatch` of the process."""
+def batch_family(space: Keyspace, home: frozenset[str]) -> BatchFamily:
+    """Return the object that stands for `space` of the cluster at `home` in every `nokv.WriteBatch` of the process."""
     with _batch_mutex:
         for known in _in_batches.values():
-            if (known.space.id, known.space.name) == (space.id, space.name):
+            if (known.space.id, known.space.name, known._home) == (space.id, space.name, home):
                 return known
 
         # Take the highest free number. The plain family has the id 0, and is always number 0.
@@ -135,7 +131,7 @@ def batch_family(space: Keyspace) -> BatchFamily:
         if number is None:
             raise UsageError("the batches of this process refer to too many families", hint="use db.write_batch()")
         family = _in_batches[number] = BatchFamily(space.name, number)
-        family.space = space
+        family.space, family._home = space, home
         return family
 
 

@@ -9,6 +9,7 @@ from collections.abc import Coroutine
 from concurrent.futures import CancelledError
 from typing import Any
 
+from nokv._ext.base.scopes import exempt_inherited
 from nokv.client.forks import register
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.locks import interrupt_safe
@@ -62,6 +63,7 @@ class LoopThread:
         if problem is not None:
             coroutine.close()
             raise problem
+        exempt_inherited()
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()

@@ -63,6 +63,14 @@ class AsyncClusterWatcher:
         """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
         return self._feed.sequence
 
+    async def poll(self, timeout_s: Timeout = 0) -> Change | None:
+        """Return the next change, or None after `timeout_s` seconds or a `close`."""
+        feed = self._feed
+        feed.deadlines.check_process()
+        if not feed.ready and not feed.closed:
+            await feed.wait(None if timeout_s is None else seconds(timeout_s, "timeout_s"))
+        return feed.ready.popleft() if feed.ready and not feed.closed else None
+
     def __aiter__(self) -> Self:
         return self
 

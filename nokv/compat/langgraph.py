@@ -39,6 +39,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from nokv._ext.base.scopes import Outside
 from nokv.compat.blobs import Blobs, Key
 
 if TYPE_CHECKING:  # The oldest supported version of LangGraph lacks this name.
@@ -256,7 +257,8 @@ class NoKVSaver(BaseCheckpointSaver[Any]):
             blobs.write((_HEAD, *place, *_NO_TASK), head)
             blobs.write((_STATE, *place, *_NO_TASK), state)
 
-        self.db.run(write)
+        with Outside():
+            self.db.run(write)
         return _config_of(place)
 
     def put_writes(
@@ -279,14 +281,16 @@ class NoKVSaver(BaseCheckpointSaver[Any]):
                 if index < 0 or blobs.size(key) is None:
                     blobs.write(key, record)
 
-        self.db.run(write)
+        with Outside():
+            self.db.run(write)
 
     def delete_thread(self, thread_id: str) -> None:
         def delete(transaction: object) -> None:
             for kind in _KINDS:
                 self._blobs.within(transaction).delete_range((kind, str(thread_id)))
 
-        self.db.run(delete)
+        with Outside():
+            self.db.run(delete)
 
     def get_next_version(self, current: int | str | None, channel: None) -> int | str:
         """Return the version of a channel after `current`, in the same form. A new thread has integers."""

@@ -16,6 +16,7 @@ from typing import Any
 from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, Store, SuffixByteRequest
 from zarr.core.buffer import Buffer, BufferPrototype, default_buffer_prototype
 
+from nokv._ext.base.scopes import Outside
 from nokv.compat.blobs import Blobs, Key
 
 __all__ = ["NoKVStore"]
@@ -136,7 +137,8 @@ class NoKVStore(Store):
         """Call `change` inside a transaction, and again after a conflict."""
         self._check_writable()
         self._is_open = True
-        self.db.run(lambda transaction: change(self._blobs.within(transaction)))
+        with Outside():
+            self.db.run(lambda transaction: change(self._blobs.within(transaction)))
 
     def set_sync(self, key: str, value: Buffer) -> None:
         data = _bytes_of(value)

@@ -47,16 +47,13 @@ class Attempts:
         with Scope(self._db) as scope:
             try:
                 return run_transaction(
-                    begin, lambda txn: function(txn, *arguments), lambda error: self.note_loss(latest, error, scope)
+                    begin, lambda txn: function(txn, *arguments), lambda error: self.note_loss(latest, error)
                 )
             finally:
                 self.end()
 
-    def note_loss(self, transaction: Transaction, error: Conflict, scope: Scope) -> None:
+    def note_loss(self, transaction: Transaction, error: Conflict) -> None:
         """Count an attempt whose commit has raised `error`. Raise if the call must stop."""
-        writes, scope.writes = scope.writes, None
-        if writes:
-            self._losses.check_own_writes(transaction._lost_reads, writes, self._db, lambda stored: stored[1:])
         now_s = time.monotonic()
         self._losses.add(error, transaction._lost_reads, now_s - self._attempt_began_s, now_s)
 

@@ -44,14 +44,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import nokv
-from nokv._ext.base.batch import WriteBatch
-from nokv._ext.base.scopes import note_batch
+from nokv._ext.base.batch import FamilyRef, WriteBatch
+from nokv._ext.base.scopes import check_write
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core
 from nokv._ext.db.transaction import run
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
-from nokv.api.arguments import as_bytes, check_isolation, check_sequence
+from nokv.api.arguments import as_bytes, check_isolation, check_same_database, check_sequence
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.claims import Claims
@@ -97,7 +97,7 @@ _PATH_TYPES = (str, bytes, os.PathLike)
 def _deletion_of(family: int) -> WriteBatch:
     """Return a batch that deletes every key of a family."""
     batch = WriteBatch()
-    batch.delete_range(None, None, family)
+    batch.delete_range(prefix=b"", family=family)
     return batch
 
 
@@ -158,6 +158,7 @@ class DB(Core, DirectoryMapping):
     _wal: Wal
     _log_type: type[Wal] = Wal
     _background: Background | None = None  # the parts, unless the database is read-only
+    _location: frozenset[str] = frozenset()  # no other handle writes here; see _ext/base/scopes.pyx
     _family_type = Family
     _transaction_type = Transaction
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
@@ -184,6 +185,7 @@ class DB(Core, DirectoryMapping):
         A read-only database with a `lender` uses the open tables and the copy of the log that the lender has."""
         self.path = path
         self._absolute_path = path if os.path.isabs(path) else absolute(files, path)
+        self._home = frozenset([os.path.realpath(self._absolute_path)])  # see `check_same_database`
         self._files = files
         self._clock = clock
         self._lock = lock
@@ -353,6 +355,8 @@ class DB(Core, DirectoryMapping):
         also raises ReadOnly, Closed, and NotFound for a family that does not exist.
         """
         writer = self._writable().writer
+        check_write(self)
+        batch._check_owner(self)
         self._admit(batch)
         if writer.is_nested():  # a nested write cannot keep other writers out, so `check` may be called again
             writer.commit(self, batch, check)
@@ -360,7 +364,6 @@ class DB(Core, DirectoryMapping):
             with self._access.alone(self):
                 check()
                 writer.append(self, batch)
-        note_batch(self, batch)
         writer.logged(self, sync)
 
     def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
@@ -368,7 +371,6 @@ class DB(Core, DirectoryMapping):
         writer = self._writable().writer
         self._admit(batch)
         writer.commit(self, batch, check)
-        note_batch(self, batch)
         writer.logged(self, sync)
 
     def _admit(self, batch: WriteBatch, rank: int = 0) -> int:
@@ -423,8 +425,8 @@ class DB(Core, DirectoryMapping):
                 txn.put(b"balance", str(int(txn.get(b"balance", b"0")) + 1).encode())
 
         The end of the block commits. That raises Conflict, and writes nothing, if something that the transaction read
-        has been written since. A block that raises writes nothing. `isolation` is accepted as on a cluster, but a
-        directory is always serializable."""
+        has been written since. A block that raises writes nothing. Writes in the block that bypass `txn` raise
+        UsageError. `isolation` is accepted as on a cluster, but a directory is always serializable."""
         if isolation is not None:
             check_isolation(isolation)
         return self._transaction_type(self, sync)
@@ -443,18 +445,13 @@ class DB(Core, DirectoryMapping):
         of the keys that it reads wait for it. Any other exception is raised at once, and nothing is written."""
         if isolation is not None:
             check_isolation(isolation)
-        return run(self, function, (), attempts_max, sync)
+        return run(self, function, (), attempts_max, sync, is_program=True)
 
     def _attempts(self, attempts_max: int | None, began_ns: int, lost: int = 0) -> Attempts:
         """Return the object that goes on with a call of `run` after its first conflict."""
         from nokv.engine.attempts import Attempts
 
         return Attempts(self, attempts_max, began_ns, lost)
-
-    @property
-    def _location(self) -> str:
-        """A text that the handles of one database have in common."""
-        return self._absolute_path
 
     def sync(self) -> None:
         """Write to disk everything that has been written so far.
@@ -489,13 +486,33 @@ class DB(Core, DirectoryMapping):
                 return handle
             mark_dropped(self._family_handles, self._versions.families)
 
-    def _find_family(self, family: str | int) -> Family | None:
-        """Return the handle for a name or an id. An unknown name raises NotFound, and an unknown id gives None."""
+    def _find_family(self, family: str | int | FamilyRef) -> Family | None:
+        """Return the handle for a name, an id or a handle. Raise NotFound, or return None for an unknown id."""
+        if not isinstance(family, (str, int)):
+            return self._own_family(family)
         if isinstance(family, str):
             self._family_id(family)  # so that even a malformed name raises NotFound
             return self.family(family)
         name = next((name for name, number in self.families().items() if number == family), None)
         return None if name is None else self.family(name)
+
+    def _own_family(self, handle: object) -> Family:
+        """Return this database's handle of a family. Raise UsageError if that belongs to another database.
+
+        One from another handle of this directory is found by its name, because its id may be out of date."""
+        family = getattr(handle, "_family", handle)  # an asyncio family wraps a blocking one
+        if isinstance(family, Family) and family._db is self:
+            return family
+        check_same_database(handle, self)
+        if not isinstance(family, Family):
+            raise UsageError(f"{handle!r} is not a family of this database", hint="pass db.family(name), or the name")
+        if family._dropped:
+            raise NotFound(f"the family {family.name!r} was dropped")
+        return self.family(family.name)
+
+    def _family_number(self, family: object) -> int:
+        is_handle = family is not None and not isinstance(family, (str, int))
+        return self._own_family(family).id if is_handle else super()._family_number(family)
 
     def _make_families(self, names: Iterable[str]) -> None:
         """Create all these families. Raise UsageError, and create none, if there is no room for all."""
@@ -543,6 +560,7 @@ class DB(Core, DirectoryMapping):
         is part of a cluster. Also raises ReadOnly and Closed.
         """
         self._check_open()
+        check_write(self)
         if self._family_id(name) < FIRST_FREE_FAMILY:
             raise UsageError(f"the family {name!r} belongs to every database", hint="clear() empties the plain one")
         if self.mode != STANDALONE:
@@ -611,6 +629,7 @@ class DB(Core, DirectoryMapping):
         from nokv.engine.directory.checks import directory_name, typed_os_errors
 
         self._check_open()
+        check_same_database(snapshot, self)
         directory = directory_name(directory)
         if ranges is None:
             families = self.families()
@@ -688,6 +707,7 @@ class DB(Core, DirectoryMapping):
             groups = [as_group(item) for item in tables]
         except TypeError as error:
             raise UsageError(f"ingest_sst takes a list of paths, not {error}", hint='["tables/000001.sst"]') from error
+        check_write(self)
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._ingest, groups))
 
@@ -810,7 +830,9 @@ class DB(Core, DirectoryMapping):
 
     def snapshot(self) -> Snapshot:
         """Return a view of the present state. Close it, because it keeps overwritten values alive."""
-        return Snapshot(self._fresh())
+        snapshot = Snapshot(self._fresh())
+        snapshot._home = self._home
+        return snapshot
 
     def _fresh(self) -> Store:
         """Return the store that a new snapshot or transaction reads."""

@@ -19,9 +19,10 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, cast, overload
 
+from nokv._ext.base.scopes import check_write
 from nokv._ext.db import db as compiled
 from nokv._ext.db.transaction import increment, run
-from nokv.api.arguments import as_bytes, missing_key
+from nokv.api.arguments import as_bytes, check_same_database, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
@@ -179,7 +180,7 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
 
     def clear(self, *, sync: bool | None = None) -> None:
         """Delete every key atomically. The cost does not depend on their number."""
-        cast(Any, self).delete_range(None, None, sync=sync)
+        cast(Any, self).delete_range(prefix=b"", sync=sync)
 
 
 class DirectoryMapping(StoredMapping):
@@ -257,17 +258,23 @@ class DirectoryMapping(StoredMapping):
     def _put_many_expiring(self, pairs: Pairs, ttl_ms: int | None, sync: bool | None) -> None:
         """The compiled `put_many` calls this if it is given a time to live."""
         db, family = self._place()
-        with db.transaction(sync=sync) as txn:
+        check_write(db)
+        txn = db.transaction(sync=sync)  # A `with` block would refuse the writes that the iterable itself makes.
+        try:
             txn.put_many(pairs, ttl_ms=ttl_ms, family=family)
+            txn.commit()
+        finally:
+            txn.rollback()
 
 
 class Family(compiled.Family, DirectoryMapping):
     """A named keyspace of a database, with the same read and write methods as the database."""
 
-    __slots__ = ("__weakref__", "_db")
+    __slots__ = ("__weakref__", "_db", "_home")
 
     def __init__(self, db: Any, name: str, number: int) -> None:
         self._db = db  # the compiled base class has stored the other arguments
+        self._home = getattr(db, "_home", None)
 
     def delete_range(
         self,
@@ -277,7 +284,7 @@ class Family(compiled.Family, DirectoryMapping):
         prefix: Buffer | None = None,
         sync: bool | None = None,
     ) -> None:
-        """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound."""
+        """Delete every key with start <= key < end, or with this prefix, atomically. One bound may be None."""
         super().delete_range(start, end, prefix=prefix, sync=sync)
 
     def compact(self, start: Buffer | None = None, end: Buffer | None = None) -> None:
@@ -323,10 +330,12 @@ class SnapshotFamily(compiled.SnapshotFamily, ReadMapping):
 class Snapshot(compiled.Snapshot, ReadMapping):
     """A read-only view that later writes do not change. A `with` block closes it; then reads raise Closed."""
 
-    __slots__ = ()
+    __slots__ = ("_home",)
+    _home: frozenset[str]
 
     def family(self, name: str | int) -> SnapshotFamily:
         """Return a view of one family at this snapshot."""
+        check_same_database(name, self)
         return SnapshotFamily(self, name, self._family_number(name))
 
     __hash__ = object.__hash__

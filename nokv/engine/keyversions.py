@@ -17,6 +17,7 @@ import re
 from typing import Any
 
 from nokv._ext.base.budget import refuse_inline
+from nokv._ext.base.scopes import Outside, check_write
 from nokv.api.arguments import check_version, wrong_version
 from nokv.env.ports import Files
 from nokv.errors import Conflict
@@ -44,6 +45,7 @@ def write_expecting(
 
     A `value` of None deletes the key. The version 0 stands for a missing key, in `expected` and in the result."""
     db._check_open()
+    check_write(db)
     expected = check_version(expected)
     batch = db._new_batch()
     if value is None:
@@ -99,7 +101,8 @@ def _marker(db: Any) -> tuple[int, int]:
         refuse_inline()
         family = db.family(VERSIONS_FAMILY, create=True)
         while (marked := _written_at(family, MARKER)) is None:
-            with contextlib.suppress(Conflict), db.transaction(sync=True) as txn:  # another process may be first
+            # Another process may be first. The caller may be reading inside the block of a transaction.
+            with contextlib.suppress(Conflict), Outside(), db.transaction(sync=True) as txn:
                 txn.setdefault(MARKER, b"", family=family)
         base = max(marked - 1, 1)  # version 1 is free if nothing was written before the marker
         origin = max(origin_number(name) or 0 for name in db._files.listdir(db.path))

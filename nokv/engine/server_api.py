@@ -143,7 +143,7 @@ def clear_ranges(db: DB, ranges: FamilyRanges) -> None:
     batch = db._new_batch()
     for name, start, end in ranges:
         if has_entries(db, [(name, start, end)]):  # a needless range delete would keep linked tables out
-            batch.delete_range(start, end, db.family(name))
+            batch.delete_range(start or b"", end, db.family(name))
     if len(batch):
         db.write(batch, log=False)
         db._writable().writer.flush_soon(db)

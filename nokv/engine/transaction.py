@@ -14,14 +14,15 @@ writes have come in between or the write has to wait. Those commits come here, t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
 from itertools import zip_longest
 from operator import itemgetter
 from typing import Any, NoReturn
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.budget import refuse_inline
-from nokv._ext.base.scopes import current_rank
+from nokv._ext.base.scopes import Outside, current_rank
 from nokv._ext.db.handles import Family
 from nokv._ext.db.transaction import TransactionCore
 from nokv._ext.read.iterator import changed
@@ -74,7 +75,7 @@ class Transaction(TransactionCore, TransactionMethods):
         prefix: Buffer | None = None,
         family: FamilyLike = None,
     ) -> None:
-        """Delete every key with start <= key < end, or with this prefix. None means no bound.
+        """Delete every key with start <= key < end, or with this prefix. One bound may be None.
 
         This includes the keys that others write before the commit.
         """
@@ -85,12 +86,16 @@ class Transaction(TransactionCore, TransactionMethods):
             pending.erase(first, last)
 
     def clear(self, *, family: FamilyLike = None) -> None:
-        """Delete every key, as `delete_range()` does."""
-        self.delete_range(family=family)
+        """Delete every key at the commit."""
+        self.delete_range(prefix=b"", family=family)
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
+        return Outside(self)
 
     def put_many(
         self,
-        pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
+        pairs: Iterable[tuple[Buffer, BytesLike]] | Mapping[bytes, bytes],
         *,
         ttl: Ttl = None,
         ttl_ms: int | None = None,

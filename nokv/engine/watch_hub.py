@@ -55,6 +55,11 @@ class Subscription:
         delivered = max(shared if self.is_attached else 0, self._delivered)
         return self.changes[0].sequence - 1 if self.changes else delivered
 
+    def newest_sequence(self) -> int:
+        """Return the sequence of the latest write to the database. Raise Closed or Forked."""
+        _, newest = self._reader.source.position()
+        return newest
+
     def ask(self) -> None:
         """Ask for more changes. Raise Closed or Forked if none can come."""
         self._reader.source.position()

@@ -60,7 +60,7 @@ class NokvCluster:
         self._clients.clear()
         self._cluster.start_all()
         with nokv.connect(self.coordinators, timeout_s=CLEAN_S) as db:
-            db.delete_range(None, None)
+            db.clear()
             for name in db.families().keys() - {"plain"}:
                 db.drop_family(name)
 

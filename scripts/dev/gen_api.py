@@ -189,7 +189,8 @@ def _returning(call: str, method: Method) -> list[str]:
 # -- asyncio protocols ------------------------------------------------------------------------------------------------
 def _asyncio_types(head: str) -> str:
     head = head.replace("[[Transaction], T]", "[[Transaction], Awaitable[T]]")
-    head = head.replace("AbstractContextManager", "AbstractAsyncContextManager")
+    # A block that yields nothing, such as `outside()`, has nothing to wait for either.
+    head = re.sub(r"AbstractContextManager(?!\[None\])", "AbstractAsyncContextManager", head)
     return re.sub(r"\b(?=Reader\b|Keyspace\b|Transaction\b)|(?<=-> )(?=Iterable\[|Scan\[)", "Async", head)
 
 
@@ -441,7 +442,7 @@ FORMS = [
         "TransactionTyped",
         "Transaction",
         functools.partial(_async_view, collects=True),
-        f"commit rollback {AWAITED_IN_TRANSACTIONS}",  # a view does not end its transaction
+        f"commit rollback outside {AWAITED_IN_TRANSACTIONS}",  # a view does not end its transaction
     ),
     Form("nokv/aio/handles.py", "Reads", "Reader", threaded),
     Form("nokv/aio/handles.py", "Writes", "Keyspace", threaded),

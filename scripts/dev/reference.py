@@ -95,7 +95,7 @@ RELATED = [
         "delete delete_range clear pop popitem",
         "scan iterator count watch",
         "transaction run write_batch write write_if",
-        "commit rollback",
+        "commit rollback outside",
         "snapshot at timestamp refresh",
         "family families drop_family",
         "sync flush compact",

@@ -30,6 +30,7 @@ HOUR_MS = 3_600_000
 MISUSE = [
     ("delete_range", ("",), {}, nokv.BytesRequired),
     ("delete_range", (0,), {}, nokv.BytesRequired),
+    ("delete_range", (), {"prefix": None}, nokv.UsageError),
     ("delete_range", (b"b", b"a"), {}, nokv.UsageError),
     ("delete_range", (b"a",), {"prefix": b"a"}, nokv.UsageError),
     ("scan", ("",), {}, nokv.BytesRequired),
@@ -76,7 +77,8 @@ class Generator:
         ttl = self.rng.choice([None, HOUR_MS])
         put = "put", (self.key(), self.value()), {"ttl_ms": ttl}
         pairs = [(self.key(), self.value()) for _ in range(self.rng.randrange(7))]
-        erase = "delete_range", (), self.range(exclusive=True)
+        bounds = self.range(exclusive=True)
+        erase = "delete_range", (), {"start": b""} if set(bounds.values()) == {None} else bounds
         return self.rng.choice([put, put, ("put_many", (pairs,), {}), ("delete", (self.key(),), {}), erase])
 
     def scan(self):

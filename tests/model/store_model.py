@@ -51,6 +51,8 @@ class Family:
 
 
 def in_order(start: bytes | None, end: bytes | None) -> tuple[bytes | None, bytes | None]:
+    if start is None and end is None:  # `delete_range` needs one bound
+        return b"", None
     return (end, start) if start is not None and end is not None and start > end else (start, end)
 
 

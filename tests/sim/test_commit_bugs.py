@@ -114,7 +114,8 @@ class Script:
     async def store_finishes_half_a_commit(self):
         async with self.writer.transaction() as txn:
             await txn.get_many([A, Z])
-            await self.write({Z: b"other"}, self.reader)
+            with txn.outside():
+                await self.write({Z: b"other"}, self.reader)
             txn.put_many({A: b"mine", Z: b"mine"})
             self.hold_back(lambda step: step.kind is StepKind.ROLL_BACK, apart=False)
             with pytest.raises(Conflict), self.load.recorded("transaction", {A: b"mine", Z: b"mine"}):

@@ -14,7 +14,9 @@ from nokv._ext.base.codec cimport Reader, left, put_fixed32, put_fixed64, read_b
 from nokv._ext.base.codec cimport reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 
-from nokv.api.arguments import buffer_of, several
+from collections.abc import Mapping
+
+from nokv.api.arguments import buffer_of, several, unbounded_delete
 from nokv.api.numeric import python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
@@ -37,8 +39,10 @@ cdef bytes as_bytes(object value, str what):
 
 
 cdef object _iterated(object pairs):
-    """Return the pairs of a dict, or `pairs` itself. Raise BytesRequired if it cannot be iterated."""
-    if isinstance(pairs, dict):
+    """Return the pairs of a mapping, or `pairs` itself. Raise BytesRequired if it cannot be iterated."""
+    if type(pairs) is list or type(pairs) is tuple:
+        return pairs
+    if isinstance(pairs, dict) or isinstance(pairs, Mapping):
         return pairs.items()
     if not hasattr(pairs, "__iter__") and not hasattr(pairs, "__getitem__"):
         raise BytesRequired(f"put_many takes pairs, not {type(pairs).__name__}", hint="[(key, value), ...], or a dict")
@@ -189,8 +193,8 @@ cdef class WriteBatch:
         self.family_max = 0
 
     def __init__(self, *, resolve=None, find=None, now_ms=None):
-        """A database's `write_batch` passes `find`, which returns the family of a name or an id (None for an unknown id), and `now_ms`,
-        the clock that times to live count from. `resolve` turns a name into a bare id, and is used if there is no `find`."""
+        """A database's `write_batch` passes `find`, which returns its own handle for a name, an id or a handle (None for an unknown
+        id), and `now_ms`, the clock that times to live count from. Without `find`, `resolve` turns a name into a bare id."""
         self.resolve = resolve
         self.find = find
         self.now_ms = now_ms
@@ -210,7 +214,7 @@ cdef class WriteBatch:
             handle = self.families.get(family)
         if handle is None:
             if isinstance(family, FamilyRef):
-                handle = family
+                handle = family if self.find is None else self.find(family)
             elif isinstance(family, str):
                 if self.find is None:
                     if self.resolve is None:
@@ -226,15 +230,44 @@ cdef class WriteBatch:
                     handle = self.find(number)
                 if handle is None:
                     return number
+            elif hasattr(family, "_family"):    # a wrapper of a handle
+                return self.family_id(family._family)
             else:
-                # A wrapper of a family, or any other object with an id.
-                return self.family_id(family._family if hasattr(family, "_family") else family.id)
+                raise UsageError(f"{family!r} is not a family", hint="pass db.family(name)")
             if self.families is None:
                 self.families = {}
             self.families[family] = handle
         if handle._dropped:
             handle.refuse()
         return handle.number
+
+    def _check_owner(self, db):
+        """Raise UsageError unless the ids in the batch mean the same families in the directory `db`.
+
+        If they come from another handle of that directory, the batch also gets the handles of `db`, which learn of a drop."""
+        cdef FamilyRef handle, own
+        if self.families is None:
+            return
+        for handle in self.families.values():
+            if getattr(handle, "_db", None) is not db:
+                break
+        else:
+            return
+        for handle in self._handles:
+            own = db._find_family(handle)
+            if own.number != handle.number:
+                handle.refuse()
+            self.families[own] = own
+
+    @property
+    def _handles(self):
+        """The handles of the families that the batch has used."""
+        return [] if self.families is None else list(self.families.values())
+
+    @property
+    def _home(self):
+        """That of the database whose `write_batch` has made the batch, or None."""
+        return getattr(getattr(self.find, "__self__", None), "_home", None)
 
     cdef int check_families(self) except -1:
         """Raise NotFound if a family of the batch was dropped. No other thread runs meanwhile."""
@@ -320,9 +353,11 @@ cdef class WriteBatch:
             self.add(KIND_DELETE, number, key, None)
 
     def delete_range(self, start=None, end=None, family=None, *, prefix=None):
-        """Delete every key in start <= key < end, or with this prefix. A bound of None is open. Later puts of the batch are kept."""
+        """Delete every key in start <= key < end, or with this prefix. One bound may be None. Later puts of the batch are kept."""
         if prefix is not None:
             start, end = prefix_bounds(start, end, prefix)
+        elif start is None and end is None:
+            raise unbounded_delete()
         self.add_range(0 if family is None else self.family_id(family), start, end)
 
     cdef int add_range(self, int family, object start, object end) except -1:

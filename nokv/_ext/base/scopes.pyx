@@ -1,18 +1,23 @@
-"""Tells a write whether the function of a `run` has made it, outside that function's transaction.
+"""Tells a write whether its caller is inside the block of a transaction, or inside the function of a `run`.
 
-A *scope* is open while `run` calls a function. It matters to the writes inside it in two ways. They are recorded, so that `run`
-can tell if one of them has caused its conflict. And they have the scope's *rank*, so that they do not wait for the priority of
-their own function. nokv/api/losses.py explains both.
+A *scope* is open for that time. It matters to the writes inside it in two ways:
 
-`with scope` opens a scope for the current context, which the tasks that begin in it inherit. Setting a context variable would
-add a tenth to a directory's transaction, so the compiled `run` calls `enter` instead. That covers the current thread or
-greenlet alone, and sets the variable only once for each.
+- It *guards* its transaction. A write to the same database that bypasses the transaction would stay after a rollback, so it is
+  refused before it happens, unless it is made in an `Outside` block. The guard ends with the transaction.
+- The writes that it allows have its *rank*, so that they do not wait for the priority of their own function (nokv/api/losses.py).
+
+`with scope` opens a scope for the current context. The tasks that begin in it inherit it, as do the calls that `asyncio.to_thread`
+and our own handles pass to other threads. The compiled `run` calls `enter` instead, which is cheaper. That covers the current thread
+or greenlet alone, and sets a context variable only once for each.
+
+Two handles belong to the same database if the sets in their `_location` have a member in common.
 
 An ordinary write compares `open_scopes` with 0, and pays nothing else.
 """
 
 cimport cython
 from cpython.contextvars cimport get_value
+from cpython.object cimport PyObject
 from cpython.pythread cimport PyThread_get_thread_ident
 from libc.stdint cimport uint8_t, uint64_t
 
@@ -20,14 +25,22 @@ from nokv._ext.base.batch cimport BATCH_HEADER_SIZE, WriteBatch
 from nokv._ext.base.codec cimport Reader, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_RANGE_DELETE
 
+import os
+import threading
 from contextvars import ContextVar
 
 from nokv._ext.base.budget import WouldWait
+from nokv.errors import UsageError
 
-cdef Py_ssize_t WRITES_MAX = 100_000    # a scope records no further writes once it has this many
+cdef extern from *:
+    """
+    static PyObject* nokv_current_context(void) { return PyThreadState_Get()->context; }
+    """
+    PyObject* nokv_current_context()
 
 cdef object of_context = ContextVar("nokv_scope")
 cdef object of_thread = ContextVar("nokv_thread_scopes")
+cdef object exempted = ContextVar("nokv_outside")   # the transactions of the `Outside` blocks around the caller
 cdef dict versions = {}                 # by the id of a plain directory that has claims: a number that changes with them
 cdef Py_ssize_t open_count = 0
 open_scopes = &open_count
@@ -45,12 +58,12 @@ cdef class ThreadScopes:
 @cython.final
 @cython.freelist(8)
 cdef class Scope:
-    """The scope of one call of `run` on `handle`, which is a directory or the backend of a client.
+    """The scope of a call of `run` or of a block on `handle`, which is a directory or the backend of a client.
 
-    `rank` is 0 unless the call has priority. `writes` is None, or lists the (handle, first, end) that were written inside."""
+    It guards `transaction`, if there is one. `rank` is 0 unless the call has priority."""
 
-    def __init__(self, handle):
-        self.handle = handle
+    def __init__(self, handle, transaction=None):
+        self.handle, self.transaction = handle, transaction
 
     cdef int enter(self) except -1:
         global open_count
@@ -59,44 +72,74 @@ cdef class Scope:
             scopes = ThreadScopes.__new__(ThreadScopes)
             scopes.thread = <unsigned long>PyThread_get_thread_ident()
             of_thread.set(scopes)
-        self.of_thread, self.outer, self.is_open = scopes, scopes.innermost, True
+        self.of_thread, self.outer, self.thread, self.is_open = scopes, scopes.innermost, scopes.thread, True
         scopes.innermost = self
         open_count += 1
         return 0
 
+    cdef int enter_context(self) except -1:
+        global open_count
+        cdef Scope scope = self
+        self.outer = get_value(of_context)
+        while scope is not None:            # unlink the scopes that have ended, in whatever order they did
+            while scope.outer is not None and not scope.outer.is_open:
+                scope.outer = scope.outer.outer
+            scope = scope.outer
+        of_context.set(self)
+        self.thread, self.is_open = <unsigned long>PyThread_get_thread_ident(), True
+        open_count += 1
+        return 0
+
     cdef void leave(self) noexcept:
-        """End the scope after `enter`. Greenlets that share a context may end theirs in any order."""
+        """End the scope, which cannot be opened again. Generators and greenlets may end theirs in any order and in any context.
+
+        A scope therefore stays in its context, without references, until the next one replaces it."""
         global open_count
         cdef ThreadScopes scopes = self.of_thread
+        if not self.is_open:
+            return
         self.is_open = False
         open_count -= 1
-        while scopes.innermost is not None and not scopes.innermost.is_open:
+        while scopes is not None and scopes.innermost is not None and not scopes.innermost.is_open:
             scopes.innermost = scopes.innermost.outer
+        self.handle = self.transaction = None
 
     def __enter__(self):
-        global open_count
-        cdef Scope outer = get_value(of_context)
-        while outer is not None and not outer.is_open:      # a task may outlive the scope in which it began
-            outer = outer.outer
-        self.outer, self.token, self.is_open = outer, of_context.set(self), True
-        open_count += 1
+        self.enter_context()
         return self
 
     def __exit__(self, kind, error, trace):
-        global open_count
+        self.leave()
+
+    def close(self):
+        self.leave()
+
+
+@cython.final
+cdef class Outside:
+    """A `with` block whose writes the guard of `transaction` lets pass. So it does for the tasks that begin in the block.
+
+    Without a transaction, all guards do. That is for code which keeps its own data in a program's database, such as the cache."""
+
+    cdef object transaction, token
+
+    def __init__(self, transaction=None):
+        self.transaction = transaction
+
+    def __enter__(self):
+        self.token = exempted.set((self.transaction,) + <tuple>get_value(exempted, ()))
+
+    def __exit__(self, kind, error, trace):
         token, self.token = self.token, None
-        self.is_open, self.handle, self.writes = False, None, None
-        open_count -= 1
-        if get_value(of_context) is self:                   # the garbage collector closes a dropped coroutine in any context
-            try:
-                of_context.reset(token)
-            except ValueError:                              # it is a context that was copied inside the scope
-                pass
+        try:
+            exempted.reset(token)
+        except ValueError:                  # the garbage collector closes a dropped coroutine in any context
+            pass
 
 
-cdef Scope new_scope(object handle):
+cdef Scope new_scope(object handle, object transaction):
     cdef Scope scope = Scope.__new__(Scope)
-    scope.handle = handle
+    scope.handle, scope.transaction = handle, transaction
     return scope
 
 
@@ -115,7 +158,7 @@ cdef list enclosing(object handle):
 cdef list collect(Scope scope, object handle, list found):
     while scope is not None:
         own = scope.handle
-        if scope.is_open and (own is handle or own._location == handle._location):
+        if scope.is_open and (own is handle or not own._location.isdisjoint(handle._location)):
             if found is None:
                 found = []
             found.append(scope)
@@ -123,8 +166,59 @@ cdef list collect(Scope scope, object handle, list found):
     return found
 
 
-cdef bint is_inside(object handle) except -1:
-    return enclosing(handle) is not None
+cpdef int check_write(object handle, object committing=None) except -1:
+    """Raise UsageError if a write to `handle` would bypass a guarded transaction. The write may be the commit of `committing`."""
+    cdef Scope scope
+    cdef list scopes = enclosing(handle) if open_count else None
+    if scopes is None:
+        return 0
+    for scope in scopes:
+        transaction = scope.transaction
+        if transaction is None or transaction is committing or transaction.closed or is_exempt(transaction) or is_other_thread(scope):
+            continue
+        raise UsageError(
+            "this write is inside the block or function of a transaction, but would not be part of it; nothing was written",
+            hint="write through the transaction, as in txn.put(...) or view.within(txn)[key] = ..., "
+                 "or put a write that must stay after a rollback into `with txn.outside():`",
+        )
+    return 0
+
+
+cdef bint is_exempt(object transaction) except -1:
+    for other in <tuple>get_value(exempted, ()):
+        if other is None or other is transaction:
+            return True
+    return False
+
+
+cdef bint is_other_thread(Scope scope) except -1:
+    """Return True if the caller sees the scope only because its thread began with a copy of the context, as without the GIL."""
+    if scope.thread == <unsigned long>PyThread_get_thread_ident():
+        return False
+    initial = getattr(threading.current_thread(), "_context", None)
+    return <PyObject*>initial == nokv_current_context()
+
+
+def exempt_inherited():
+    """Call this before passing a write to another thread, where `is_other_thread` could not tell who has made it."""
+    cdef Scope scope = get_value(of_context) if open_count else None
+    while scope is not None:
+        if scope.transaction is not None and is_other_thread(scope) and not is_exempt(scope.transaction):
+            Outside(scope.transaction).__enter__()
+        scope = scope.outer
+
+
+def _after_fork_in_child():
+    """End the guards. A child that was started inside a block is another writer, and never reaches the block's end."""
+    cdef ThreadScopes scopes = thread_scopes()
+    cdef Scope scope
+    for scope in (get_value(of_context), None if scopes is None else scopes.innermost):
+        while scope is not None:
+            scope.transaction = None
+            scope = scope.outer
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def current_rank(handle):
@@ -136,48 +230,6 @@ def current_rank(handle):
             if scope.rank and (rank == 0 or scope.rank < rank):
                 rank = scope.rank
     return rank
-
-
-# -- recording writes -------------------------------------------------------------------------------------------------
-def note_keys(handle, keys, Scope besides=None):
-    """Record a write of these stored keys in the scopes around the caller."""
-    cdef list scopes = enclosing_others(handle, besides)
-    if scopes:
-        record(scopes, handle, [(key, key + b"\0") for key in keys])
-
-
-def note_ranges(handle, ranges, Scope besides=None):
-    """Like `note_keys`, for ranges (first, end) in which an `end` of None means no bound."""
-    cdef list scopes = enclosing_others(handle, besides)
-    if scopes:
-        record(scopes, handle, list(ranges))
-
-
-cdef list enclosing_others(object handle, Scope besides):
-    if open_count == (besides is not None and besides.is_open):
-        return None
-    cdef list scopes = enclosing(handle)
-    if scopes is not None and besides in scopes:
-        scopes.remove(besides)
-    return scopes
-
-
-cpdef int note_batch(object handle, WriteBatch batch) except -1:
-    """Like `note_keys`, for a batch."""
-    cdef list scopes = enclosing(handle) if open_count else None
-    if scopes is not None:
-        record(scopes, handle, written_ranges(batch))
-    return 0
-
-
-cdef int record(list scopes, object handle, list ranges) except -1:
-    cdef Scope scope
-    for scope in scopes:
-        if scope.writes is None:
-            scope.writes = []
-        if len(scope.writes) < WRITES_MAX:
-            scope.writes += [(handle, first, end) for first, end in ranges]
-    return 0
 
 
 cpdef list written_ranges(WriteBatch batch):

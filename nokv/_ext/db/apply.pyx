@@ -25,8 +25,9 @@ the request returns, and replacing them would then release the GIL between the c
 A put is written straight into the log, and so is a `put_many` of plain bytes unless it is large. Everything else goes through a
 `WriteBatch` (base/batch.pyx). All of them produce the same record (docs/internals/formats/write_batch.md).
 
-While a transaction has priority (engine/claims.py), and inside the function of a `run` (base/scopes.pyx), the keys of a write
-matter. Only `write` and `_write_after` look at them, so the other writes then go through a batch too.
+While a transaction has priority (engine/claims.py), the keys of a write matter. Only `write` looks at them, so the other writes
+then go through a batch too. A write that bypasses its caller's transaction is refused (base/scopes.pyx). The callers of
+`_write_after` check that themselves.
 """
 
 cimport cython
@@ -79,7 +80,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport filter_hash, key_hash
 from nokv._ext.base.guard cimport check_read
-from nokv._ext.base.scopes cimport claims_version, is_inside, note_batch, open_scopes
+from nokv._ext.base.scopes cimport check_write, claims_version, open_scopes
 from nokv._ext.memtable.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store
@@ -284,8 +285,8 @@ cdef inline bint may_write(WritableStore store, bint nested) noexcept:
 
 
 cdef inline bint keys_matter(WritableStore store) except -1:
-    """Return True if a write may have to wait for a claim, or has to be recorded in a scope."""
-    return open_scopes[0] != 0 and (claims_version(store) != 0 or is_inside(store))
+    """Return True if a write may have to wait for a claim."""
+    return open_scopes[0] != 0 and claims_version(store) != 0
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
@@ -326,6 +327,8 @@ cdef class WritableStore(Store):
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(key, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         need = BATCH_HEADER_SIZE + record_size(kind, key_size, value_size)
+        if open_scopes[0]:
+            check_write(self)
 
         # 2. Wait until the store takes writes and the log has room.
         while True:
@@ -475,8 +478,6 @@ cdef class WritableStore(Store):
         cdef SegmentWriter writer = self._wal.active
         if writer.base == NULL or not writer.has_room(batch.size) or self.write_payload(batch, log=True) != WRITTEN:
             return None
-        if open_scopes[0]:
-            note_batch(self, batch)
         if writer.end > self._wal.soft_limit:
             self._port.prepare_segment(self)
         self.after_log(sync)
@@ -495,6 +496,10 @@ cdef class WritableStore(Store):
         if batch.count == 0:
             self.check_open()
             return
+        if open_scopes[0]:
+            check_write(self)
+        if batch.families is not None:
+            batch._check_owner(self)
         if batch.family_max >= self._family_count:
             raise NotFound(f"family {batch.family_max} does not exist in this database")
         if batch.frozen:
@@ -526,8 +531,6 @@ cdef class WritableStore(Store):
                 nested = self._port.make_room(self, batch.size if logged else 0, batch._only_deletes)
         finally:
             batch.frozen = False
-        if open_scopes[0]:
-            note_batch(self, batch)
         if logged:
             writer = self._wal.active
             if writer is not None and writer.end > self._wal.soft_limit:
@@ -554,6 +557,8 @@ cdef class WritableStore(Store):
         cdef uint64_t need = 0
         cdef int result
         self.check_open()
+        if open_scopes[0]:
+            check_write(self)
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
         while family < self._family_count and not keys_matter(self):

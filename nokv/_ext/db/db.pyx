@@ -20,7 +20,7 @@ from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
 from nokv._ext.read.view import SEQUENCE_MAX, View
 from nokv.api import types
-from nokv.api.arguments import range_after
+from nokv.api.arguments import range_after, unbounded_delete
 from nokv.api.ttl import milliseconds
 
 cdef object UNREAD = types.UNREAD
@@ -68,9 +68,11 @@ cdef class Core(WritableStore):
         self.write_one(KIND_DELETE, 0, key, None, sync)
 
     def delete_range(self, start=None, end=None, *, prefix=None, sync=None):
-        """Delete every key with start <= key < end, or with this prefix. None means no bound. This writes a single record."""
+        """Delete every key with start <= key < end, or with this prefix. One bound may be None. This writes a single record."""
         if prefix is not None:
             start, end = prefix_bounds(start, end, prefix)
+        elif start is None and end is None:
+            raise unbounded_delete()
         self._delete_range(0, start, end, sync)
 
     def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, bulk=False, sync=None):

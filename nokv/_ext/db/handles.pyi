@@ -1,4 +1,4 @@
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import Any, Literal, Self, overload
 
@@ -9,7 +9,7 @@ from nokv._ext.read.view import Store
 from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
 
-Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
+Pairs = Iterable[tuple[Buffer, BytesLike]] | Mapping[bytes, bytes]
 
 class _Reads:
     @overload

@@ -22,7 +22,7 @@ from nokv._ext.read.view cimport Store
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
 from nokv.api import types
-from nokv.api.arguments import range_after
+from nokv.api.arguments import range_after, unbounded_delete
 from nokv.api.ttl import milliseconds
 from nokv.errors import Closed
 
@@ -226,9 +226,11 @@ cdef class Family(FamilyRef):
         self.core.write_one(KIND_DELETE, self.number, key, None, sync, self)
 
     def delete_range(self, start=None, end=None, *, prefix=None, sync=None):
-        """Delete every key with start <= key < end, or with this prefix. None means no bound. This writes a single record."""
+        """Delete every key with start <= key < end, or with this prefix. One bound may be None. This writes a single record."""
         if prefix is not None:
             start, end = prefix_bounds(start, end, prefix)
+        elif start is None and end is None:
+            raise unbounded_delete()
         self.core._delete_range(self.number, start, end, sync, self)
 
     def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, bulk=False, sync=None):

@@ -15,7 +15,7 @@ from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, WriteBatch, as_b
 from nokv._ext.base.budget cimport ENTRY_COST, spend
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT
 from nokv._ext.base.pending cimport Node, PendingWrites, Walk
-from nokv._ext.base.scopes cimport Scope, new_scope
+from nokv._ext.base.scopes cimport Scope, check_write, new_scope, open_scopes
 from nokv._ext.db.apply cimport WritableStore
 from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
@@ -27,14 +27,18 @@ from operator import index, itemgetter
 
 from nokv._ext.base import pending
 from nokv._ext.base.budget import WouldWait
-from nokv._ext.base.scopes import Held
+from nokv._ext.base.scopes import Held, Outside
 from nokv._ext.read.view import stored_expiry
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
+from nokv.api.derived import refuse_coroutine
 from nokv.api.losses import QUICK_S, check_attempts
 from nokv.api.numeric import addition, python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.errors import Closed, Conflict, NotFound
+
+cdef extern from "Python.h":
+    bint PyCoro_CheckExact(object)
 
 cdef enum:
     LAST_FAMILY = 255               # a family's id is one byte
@@ -86,6 +90,7 @@ cdef class TransactionCore:
     cdef list scans                 # of Scanned; None until there is one
     cdef UsedFamily used            # the first of a linked list, in the order of their first use
     cdef dict named                 # the handle of each family that the caller has given by a name or an id, or None
+    cdef Scope block                # the scope of the `with` block, or None
     cdef bint open
 
     def __init__(self, WritableStore db not None, sync):
@@ -107,6 +112,10 @@ cdef class TransactionCore:
 
     def _check(self):
         self.check()
+
+    @property
+    def _home(self):
+        return self._db._home
 
     # -- families -----------------------------------------------------------------------------------------------------
     def _use(self, family):
@@ -130,7 +139,8 @@ cdef class TransactionCore:
         cdef uint8_t number = 0
         self.check()
         if family is not None:
-            handle = <FamilyRef>family if isinstance(family, FamilyRef) else self.find(family)
+            is_own = isinstance(family, FamilyRef) and getattr(family, "_db", None) is self._db
+            handle = <FamilyRef>family if is_own else self.find(family)
             if handle is None:              # an id without a name, which the database accepts or refuses
                 number = self._db._family_number(family)
             elif handle._dropped:
@@ -147,10 +157,10 @@ cdef class TransactionCore:
 
     @cython.final
     cdef FamilyRef find(self, family):
-        """Look up the handle for a name, an id or a wrapper, and remember it for the rest of the transaction."""
+        """Look up the handle for a name, an id or another handle. Remember the first two for the rest of the transaction."""
         if not isinstance(family, (str, int)):
-            family = self._db._family_number(family)
-        elif self.named is not None and family in self.named:
+            return self._db._find_family(family)
+        if self.named is not None and family in self.named:
             return self.named[family]
         cdef FamilyRef handle = self._db._find_family(family)
         if handle is not None:
@@ -384,6 +394,8 @@ cdef class TransactionCore:
         """Try the compiled commit. Return the result of `_write_after`, which is None if it has decided nothing."""
         cdef dict written = batch.families
         cdef UsedFamily used = self.used
+        if open_scopes[0]:
+            check_write(self._db, self)
         if not self._keys and self.scans is None:
             return self.write_after(batch, None, None)
         # The write must also be refused if a family that was only read is dropped, so the batch gets those handles too.
@@ -482,20 +494,27 @@ cdef class TransactionCore:
 
     def __enter__(self):
         self.check()
+        if self.block is None:
+            self.block = new_scope(self._db, self)
+            self.block.enter_context()
         return self
 
     def __exit__(self, kind, error, trace):
+        if self.block is not None:
+            self.block.leave()
         if kind is None and self.open:
             self.try_commit(quiet_until_ns=0)
         else:
             self.end()
 
 
-def run(WritableStore db not None, function, tuple arguments not None, attempts_max, sync):
+def run(WritableStore db not None, function, tuple arguments not None, attempts_max, sync, bint is_program=False):
     """Call `function(transaction, *arguments)`, commit, and return its result. After a conflict of the commit, begin again.
 
     An `attempts_max` of None means no limit. Only the first moment of a call is spent here. After that, or after a conflict that
-    needs a closer look, engine/attempts.py makes the further attempts."""
+    needs a closer look, engine/attempts.py makes the further attempts.
+
+    Only the function of a program is guarded. A method such as `pop` is one write, which a signal handler may interrupt with its own."""
     cdef TransactionCore transaction
     cdef Scope scope
     cdef Py_ssize_t attempts = 0
@@ -503,29 +522,36 @@ def run(WritableStore db not None, function, tuple arguments not None, attempts_
     cdef bint may_be_quiet
     if attempts_max is not None and attempts_max < 1:
         check_attempts(attempts_max)
+    if open_scopes[0] and not is_program:
+        check_write(db)
     kind = db._transaction_type
     while True:
         attempts += 1
         transaction = TransactionCore.__new__(kind)
         transaction.begin(db, sync)
         try:
-            scope = new_scope(db)
+            scope = new_scope(db, transaction if is_program else None)
             scope.enter()
             try:
                 answer = function(transaction, *arguments) if arguments else function(transaction)
             finally:
                 scope.leave()
-            may_be_quiet = scope.writes is None and (attempts_max is None or 2 * attempts < attempts_max)
+            if PyCoro_CheckExact(answer):
+                refuse_coroutine(answer)
+            may_be_quiet = attempts_max is None or 2 * attempts < attempts_max
             try:
                 if not transaction.open or transaction.try_commit(began_ns + QUICK_NS if may_be_quiet else 0):
                     return answer
             except Conflict as error:
                 further = db._attempts(attempts_max, began_ns, attempts - 1)
-                further.note_loss(transaction, error, scope)
+                further.note_loss(transaction, error)
                 break
         finally:
             transaction.end()
-    return further.run(function, arguments, sync)
+    if is_program:
+        return further.run(function, arguments, sync)
+    with Outside():
+        return further.run(function, arguments, sync)
 
 
 def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms, sync):
@@ -539,6 +565,8 @@ def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms,
     cdef uint8_t number = batch.family_id(family)
     cdef uint64_t sequence = store.sequence
     cdef int64_t total = 0
+    if open_scopes[0]:
+        check_write(db)
     if ttl is not None:
         ttl_ms = milliseconds(ttl, ttl_ms)
     prefix = stored_key(number, name)

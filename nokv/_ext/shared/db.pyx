@@ -36,7 +36,7 @@ from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32,
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 from nokv._ext.db.db cimport Core
 from nokv._ext.base.filter cimport filter_hash
-from nokv._ext.base.scopes cimport is_inside, note_batch, open_scopes
+from nokv._ext.base.scopes cimport check_write, open_scopes
 from nokv._ext.memtable.hashindex cimport find_node
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.memtable.skiplist cimport Node
@@ -567,7 +567,9 @@ cdef class SharedCore(Core):
         cdef uint8_t* prefix = NULL
         cdef bint written = False
         cdef WriteBatch batch
-        cdef bint keys_matter = open_scopes[0] != 0 and is_inside(self)
+        cdef bint keys_matter = False
+        if open_scopes[0]:
+            check_write(self)
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         while not written and not keys_matter:      # after the disk has refused a record, `lock_room` finds the segment full
@@ -581,7 +583,7 @@ cdef class SharedCore(Core):
                            <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
                 written = self.publish(size, count=1)
             self._page.release()
-        if keys_matter:         # only the keys of a batch are compared with claims, and recorded in scopes
+        if keys_matter:         # only the keys of a batch are compared with claims
             batch = WriteBatch()
             batch.add(kind, family if handle is None else batch.family_id(handle), name, None if kind == KIND_DELETE else stored)
             self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
@@ -596,6 +598,7 @@ cdef class SharedCore(Core):
     cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
+        check_write(self)
         batch.put_many(pairs, family if handle is None else handle)
         self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
         return 0
@@ -603,6 +606,10 @@ cdef class SharedCore(Core):
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order. `log=False` is ignored, because other processes read the
         log."""
+        if batch.count:
+            check_write(self)
+        if batch.families is not None:
+            batch._check_owner(self)
         self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
 
     def _write_after(self, WriteBatch batch not None, sequence, set keys, list ranges, sync):
@@ -681,8 +688,6 @@ cdef class SharedCore(Core):
                     page.release()
         finally:
             batch.frozen = False
-        if open_scopes[0]:
-            note_batch(self, batch)
         self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 
@@ -698,7 +703,6 @@ cdef class SharedCore(Core):
                     return False
                 if not self.append(batch):
                     return False
-        note_batch(self, batch)
         self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 

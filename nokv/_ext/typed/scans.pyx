@@ -11,13 +11,16 @@ __all__ = ["WrappedScan"]
 cdef class WrappedScan:
     """An iterator with `fetch`, `close` and `with`. After an error it also raises at its end.
 
-    `source` is the scan that `items` reads, which `close` closes too."""
+    `source` is the scan that `items` reads, which `close` closes too. If `decode` refuses an item, the scan goes on with the next
+    one, and ends normally."""
 
-    cdef object items, source
+    cdef object items, source, decode
+    cdef list put_back                  # the items that a failed `fetch` has taken, with the next one last
     cdef str failure                    # the error that `items` has raised, or None
 
-    def __cinit__(self, items, source=None):
-        self.items, self.source = items, source
+    def __cinit__(self, items, source=None, decode=None):
+        self.items, self.source, self.decode = items, source, decode
+        self.put_back = []
 
     @classmethod
     def __class_getitem__(cls, item):
@@ -27,25 +30,45 @@ cdef class WrappedScan:
         return self
 
     def __next__(self):
+        item = self.take()
+        if item is self:
+            raise StopIteration
+        return item if self.decode is None else self.decode(item)
+
+    cdef object take(self):
+        """Return the next item without decoding it, or `self` at the end."""
+        if self.put_back:
+            return self.put_back.pop()
         items = self.items              # Another thread may call `close` meanwhile.
         try:
             item = next(items, self)    # No scan yields itself, so that marks the end.
         except BaseException as error:
             self.failure = f"{type(error).__name__}: {error}"
             raise
-        if item is not self:
+        if item is not self or self.failure is None:
             return item
-        if self.failure is None:
-            raise StopIteration
         raise UsageError(f"the scan ended with an error before ({self.failure})", hint="begin a new scan")
 
     def fetch(self, count):
-        """Return up to `count` of the next items."""
-        return list(islice(self, max(count, 0)))
+        """Return up to `count` of the next items. If one cannot be decoded, those before it stay for the next call."""
+        cdef list taken = [], decoded = []
+        if self.decode is None:
+            return list(islice(self, max(count, 0)))
+        for _ in range(count):
+            item = self.take()
+            if item is self:
+                break
+            try:
+                decoded.append(self.decode(item))
+            except BaseException:
+                self.put_back += reversed(taken)
+                raise
+            taken.append(item)
+        return decoded
 
     def close(self):
         """Release what the scan holds. This also happens at its end, and when it is garbage."""
-        self.items = iter(())
+        self.items, self.put_back = iter(()), []
         close = getattr(self.source, "close", None)
         if close is not None:
             close()

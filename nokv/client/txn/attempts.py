@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from typing import Any
 
 from nokv._ext.base.scopes import Scope
@@ -21,13 +20,13 @@ from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.losses import Losses, check_attempts
 from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.backend import Backend, Claim
-from nokv.client.keyspaces import stored_ranges, user_key
+from nokv.client.keyspaces import stored_ranges
 from nokv.client.readset import ReadSet
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import family_around
 from nokv.env.contention import KeyQueues, Turn
-from nokv.errors import AmbiguousTimestamp, Closed, Conflict
+from nokv.errors import Closed, Conflict
 
 __all__ = ["Attempts"]
 
@@ -119,7 +118,7 @@ class Attempts:
         self._left -= 1
         lazy = self._lazy and self._left > 0
         last = self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
-        last.scope, self._reads = self._scope, last.reads
+        self._reads = last.reads
         return last
 
     def __enter__(self) -> None:
@@ -177,9 +176,6 @@ class Attempts:
         if reads is not None:
             read = [(key, key + b"\0") for key in reads.values]
             read += stored_ranges(backend, [scan.bounds for scan in reads.ranges if not scan.is_empty])
-        own_writes, self._scope.writes = self._scope.writes, None
-        if own_writes and not isinstance(error, AmbiguousTimestamp):
-            self._losses.check_own_writes(read, own_writes, backend, partial(user_key, backend))
         now_s = last.clock()
         self._losses.add(error, read + written, now_s - last.created_s, now_s)
         return self._losses

@@ -40,6 +40,11 @@ class AsyncReads:
         self._space = space
         self._snapshot = snapshot
 
+    @property
+    def _home(self) -> frozenset[str]:
+        """See `check_same_database`."""
+        return self.backend._home
+
     def _fixed_point(self) -> ReadPoint | None:
         """Return the read point of the snapshot, if there is one. Raise Closed."""
         self.backend.deadlines.check_open()

@@ -16,12 +16,13 @@ its own thread.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Self, overload
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.pending import ABSENT, PendingWrites
-from nokv._ext.base.scopes import Scope, note_keys, note_ranges
+from nokv._ext.base.scopes import Outside, Scope, check_write
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import (
     as_bytes,
@@ -40,7 +41,7 @@ from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Time
 from nokv.client.arguments import SMALL_KEYS_MAX, check_step_sizes, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
-from nokv.client.keyspaces import Family, family_of, raw_range, resolve, stored_ranges, unwrap_conflict
+from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
 from nokv.client.txn.expiries import ExpiresAt, ExpiresAtAge, Expiry
 from nokv.client.txn.oracle import IDS_S
@@ -74,10 +75,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     The commit raises Conflict, without asking a store, if the transaction has read and written one of them.
     """
-    scope: Scope | None = None
-    """The scope of the call of `run` whose attempt this is."""
     lost_writes: Iterable[bytes] = ()
     """The raw keys that the transaction would have written, once its commit has raised Conflict."""
+    _block: Scope | None = None  # the scope of `with` or `async with`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
@@ -100,6 +100,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._reads = None if isolation == "snapshot" else ReadSet()
         self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}  # by name; a string is not looked up yet
         self._writes: dict[str, PendingWrites[Expiry]] = {}  # by family name
+
+    @property
+    def _home(self) -> frozenset[str]:
+        """See `check_same_database`."""
+        return self.backend._home
 
     def start(self) -> Self:
         """Request the snapshot in the background."""
@@ -389,8 +394,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return DONE
 
     def clear(self, family: FamilyLike = None) -> Done:
-        """Delete every key, as `delete_range()` does."""
-        return self.delete_range(family=family)
+        """Delete every key at the commit."""
+        return self.delete_range(prefix=b"", family=family)
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""
+        return Outside(self)
 
     def _expiry(self, ttl_ms: int | None) -> Expiry | None:
         """Return the expiry of a value that is written now with this time to live."""
@@ -474,6 +483,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 has_writes = True
         if not has_writes:
             return
+        check_write(self.backend)
 
         # 2. Get the start of the commit, and turn the writes into raw keys and absolute expiry times.
         if self.backend.unfixed:
@@ -506,9 +516,6 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         except Conflict:
             self.lost_writes = list(writes)
             raise
-        note_keys(self.backend, writes, self.scope)  # for the functions of other calls of `run` around this one
-        if cleared:
-            note_ranges(self.backend, stored_ranges(self.backend, cleared), self.scope)
 
     async def _start_of_commit(
         self, point: ReadPoint, pending: dict[str, PendingWrites[Expiry]], deadline: float, *, by_value: bool
@@ -589,6 +596,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Roll back, from any thread."""
         if self._point is not None and self._point.known is not None:
             self._point.known.released = True  # a commit takes the hold up again
+        if self._block is not None:
+            self._block.close()
         self._point = None
         self._writes = {}
         self._reads = None
@@ -616,8 +625,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def _deadline(self) -> float:
         return self.backend.deadlines.deadline(self._timeout_s)
 
+    def _enter_block(self) -> None:
+        """Refuse the caller's writes outside this transaction, until it ends."""
+        if self._block is None and not self.closed:
+            self._block = Scope(self.backend, self).__enter__()
+
     async def __aenter__(self) -> Self:
         await self.begin()
+        self._enter_block()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
@@ -645,6 +660,9 @@ class AsyncClusterBatch(AsyncClusterTransaction):
         self._operations = 0
         self._checks = ()
         return DONE
+
+    def _enter_block(self) -> None:
+        """Do nothing, because other writes may be made while a batch is collected."""
 
     async def __aenter__(self) -> Self:
         return self  # the snapshot can wait for the commit

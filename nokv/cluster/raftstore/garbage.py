@@ -403,7 +403,8 @@ class GarbageCollector:
         """Delete the promoted records under a range tombstone at once, because all of them are older than it."""
         if swept.floor and swept.segment.space is not None:
             batch = WriteBatch()
-            batch.delete_range(*swept.segment.engine_range(), swept.segment.space.id)
+            start, end = swept.segment.engine_range()
+            batch.delete_range(start or b"", end, swept.segment.space.id)
             self._write(run, batch, swept.floor)
 
     def _slice(

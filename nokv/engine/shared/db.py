@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.base.scopes import check_write
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.version import Version
@@ -136,6 +137,7 @@ class SharedDB(SharedCore, DB):
     def __init__(self, setup: Setup, durability: str) -> None:
         self.path = setup.path
         self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
+        self._home = self._location = frozenset([os.path.realpath(self._absolute_path)])
         self.durability = durability
         self._view = View(MemTable(1), (), Version([]))  # stays empty
         self._setup = setup
@@ -494,6 +496,8 @@ class SharedDB(SharedCore, DB):
         """Call `check()` and then write the batch, with no write of any process in between.
 
         If `check` raises, nothing is written and the exception propagates. `check` may read, but must not write."""
+        check_write(self)
+        batch._check_owner(self)
         self._admit(batch)
         self._fresh()  # so that little is left to follow while the others wait
         while True:

@@ -122,7 +122,10 @@ class DataService:
         if selectors.count(True) != 1:
             raise UsageError("DeleteRange needs either start_key and end_key, or prefix, or all")
         family = await self._families.find(request.family)
-        await family.delete_range(request.start_key or None, request.end_key or None, prefix=request.prefix or None)
+        if request.all:
+            await family.clear()
+        else:
+            await family.delete_range(request.start_key or None, request.end_key or None, prefix=request.prefix or None)
         return pb.DeleteRangeResponse()
 
     async def CreateFamily(self, request: pb.CreateFamilyRequest) -> pb.CreateFamilyResponse:

@@ -352,7 +352,7 @@ async def test_a_timedelta_counts_as_seconds(db):
         assert await result(db.get(b"k", timeout_s=timedelta(minutes=1))) is None
         assert await listed(db.scan(timeout_s=timedelta(minutes=1))) == []
         await result(db.put_many(iter([(b"k", b"")]), atomic=False, timeout_s=timedelta(minutes=1)))
-        await result(db.delete_range(timeout_s=timedelta(minutes=1)))
+        await result(db.delete_range(b"a", timeout_s=timedelta(minutes=1)))
         await result(db.compact(timeout_s=timedelta(minutes=1)))
         assert await result(db.increment(b"k", timeout_s=timedelta(minutes=1))) == 1
         with pytest.raises(nokv.UsageError, match="is not a time"):

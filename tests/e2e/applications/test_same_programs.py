@@ -186,8 +186,9 @@ def test_optimistic_locking(db: Any) -> None:
     db[b"page"] = b"first"
     with db.transaction() as mine:
         text = mine.get(b"page")
-        with db.transaction() as other:
-            other.put(b"page", other.get(b"page") + b", second")
+        with mine.outside():
+            with db.transaction() as other:
+                other.put(b"page", other.get(b"page") + b", second")
         mine.put(b"page", text + b", third")
         with pytest.raises(nokv.Conflict):
             mine.commit()

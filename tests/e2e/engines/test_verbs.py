@@ -128,7 +128,8 @@ def test_a_write_in_between_is_a_conflict(db: Any, before: bytes | None, between
         db.put(b"z", before)
     with pytest.raises(nokv.Conflict), db.transaction() as txn:
         assert txn.get(b"z") == before
-        db.put(b"z", between) if between else db.delete(b"z")
+        with txn.outside():
+            db.put(b"z", between) if between else db.delete(b"z")
         txn.put_many({b"a": b"lost", b"z": b"lost"})
     assert db.get_many([b"a", b"z"]) == [None, between]
     with db.write_batch() as batch:
@@ -142,7 +143,8 @@ def test_a_key_that_was_only_read_is_checked(db: Any) -> None:
         db.put(b"z", before) if before else db.delete(b"z")
         with pytest.raises(nokv.Conflict), db.transaction() as txn:
             assert txn.get_many([b"", b"z"]) == [None, before]
-            db.put(b"z", between) if between else db.delete(b"z")
+            with txn.outside():
+                db.put(b"z", between) if between else db.delete(b"z")
             txn.put(b"a", b"lost")
         assert b"a" not in db
     with db.transaction(isolation="serializable") as txn:
@@ -170,7 +172,8 @@ def test_a_scanned_range_is_checked(
     db.put_many({b"on:a": b"", b"on:c": b""})
     with pytest.raises(nokv.Conflict) if conflicts else contextlib.nullcontext(), db.transaction() as txn:
         assert list(txn.scan(prefix=b"on:", **options))
-        db.delete(key) if value is None else db.put(key, value)
+        with txn.outside():
+            db.delete(key) if value is None else db.put(key, value)
         txn.put(b"result", b"")
     assert (b"result" in db) != conflicts
 
@@ -181,7 +184,8 @@ def test_a_range_delete_covers_the_keys_that_exist_at_the_commit(db: Any, put: b
     db.put_many({b"in:old": b"", b"kept": b""})
     with db.transaction() as txn:
         txn.delete_range(prefix=b"in:")
-        db.put(b"in:late", b"")
+        with txn.outside():
+            db.put(b"in:late", b"")
         txn.put(put, b"")
     assert sorted(db) == sorted([put, b"kept"])
 

@@ -31,8 +31,9 @@ def racing(read, others, written, isolation=None):
     def experiment(db):
         with db.transaction(isolation=isolation) as txn:
             txn.get(read)
-            for value in others:
-                db.put(b"a", value)
+            with txn.outside():
+                for value in others:
+                    db.put(b"a", value)
             if written:
                 txn.put(written, b"")
 
@@ -45,7 +46,8 @@ def listing_keys(changed):
     def experiment(db):
         with db.transaction() as txn:
             list(txn.scan(values=False))
-            db.put(changed, b"changed")
+            with txn.outside():
+                db.put(changed, b"changed")
             txn.put(b"z", b"")
 
     return experiment
@@ -67,6 +69,7 @@ def outlived(db):
     db.put(b"lease", b"", ttl=timedelta(seconds=1))
     with db.transaction() as txn:
         if txn.get(b"lease") is None:  # the machine has stalled
+            txn.rollback()
             return outlived(db)
         until(lambda: b"lease" not in db)
         txn.put(b"other", b"")
@@ -79,7 +82,8 @@ def after_drop(use):
         family.put(b"a", b"1")
         with db.snapshot() as snapshot, db.transaction() as txn:
             seen = snapshot.family("dropped")
-            db.drop_family("dropped")
+            with txn.outside():
+                db.drop_family("dropped")
             return use(family, seen, txn)
 
     return experiment

@@ -122,7 +122,8 @@ def test_hot_keys_are_named_with_their_client_and_stay_out_of_logs_and_metrics(o
             orders.put(b"canary-order", b"1")
         with pytest.raises(Conflict), db.transaction() as txn:
             txn.get(b"stock")
-            db.put(b"stock", os.urandom(8))
+            with txn.outside():
+                db.put(b"stock", os.urandom(8))
             txn.put(b"stock", b"mine")
 
     def sample() -> Any:

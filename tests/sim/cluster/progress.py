@@ -20,6 +20,7 @@ import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from nokv._ext.base.scopes import current_rank
 from nokv.api.losses import HOLD_S, Losses
 from nokv.client.txn.commit import Committer
 from nokv.cluster.raftstore.kv import claims
@@ -75,7 +76,7 @@ class ProgressSim(LedgerSim):
 
         async def long_run(entry: Entry) -> None:
             async def function(txn: Any) -> None:
-                self._has_priority |= bool(txn.scope.rank)
+                self._has_priority |= bool(current_rank(txn.backend))
                 attempt = writer._attempt(entry, written())
                 attempt.seen = await read(txn)
                 await asyncio.sleep(self.work_s)
@@ -164,7 +165,7 @@ class ProgressSim(LedgerSim):
         key, dies = self.random.choice(CELLS), self.random.random() < 0.5
 
         async def read(txn: Any) -> dict[bytes, bytes | None]:
-            if txn.scope.rank:
+            if current_rank(txn.backend):
                 await asyncio.Event().wait()
             return await _get([key], txn)
 

@@ -242,7 +242,7 @@ async def handle_close(make, db, cancel):
     assert handle.closed
 
 
-async def watcher_wait(db, cancel, *, within=lambda db: db):
+async def watcher_wait(db, cancel, *, within=lambda db: db, wait=anext):
     """A watcher loses no change, and wakes for the next one."""
 
     async def put_later():
@@ -251,7 +251,7 @@ async def watcher_wait(db, cancel, *, within=lambda db: db):
 
     async with within(db).watch(prefix=b"watched") as changes:
         writing = asyncio.create_task(put_later())
-        if await cancel(anext(changes)):
+        if await cancel(wait(changes)):
             assert (await anext(changes)).key == b"watched"
         await writing
         writing = asyncio.create_task(db.delete(b"watched"))
@@ -287,6 +287,7 @@ def cases_of(more_calls):
         "snapshot.close": partial(handle_close, lambda db: db.snapshot()),
         "watcher.__aenter__": watcher_start,
         "watcher.__anext__": watcher_wait,
+        "watcher.poll": partial(watcher_wait, wait=lambda changes: changes.poll(None)),
         "typed watcher.__anext__": partial(watcher_wait, within=typed),
     }
 

@@ -157,7 +157,8 @@ async def test_transactions(db: nokv.aio.AsyncDB) -> None:
     with pytest.raises(Conflict):
         async with db.transaction() as txn:
             await txn.get(b"x")
-            await db.put(b"x", b"3")
+            with txn.outside():
+                await db.put(b"x", b"3")
             txn.put(b"x", b"4")
 
     async def always(txn: nokv.aio.AsyncTransaction) -> None:

@@ -8,7 +8,7 @@ import pytest
 from nokv.api.arguments import successor
 from nokv.api.losses import Losses
 from nokv.api.ranges import coarsened, contains, first_overlap, merged
-from nokv.errors import Conflict, UsageError
+from nokv.errors import Conflict
 
 KEYS = [b"", *(bytes([a, *b]) for a in b"ab\xff" for b in (b"", b"\0", b"x", b"xy", b"\xff"))]
 
@@ -91,11 +91,3 @@ def test_a_call_gives_up_when_its_attempts_keep_outlasting_their_claims():
         for number in range(1, 10):
             lose(losses, number, b"ak", attempt_s=losses.hold_s + 0.1 if losses.wants_priority else 0.1)
     assert "must not wait" in raised.value.hint
-
-
-def test_the_writes_of_another_handle_are_a_mistake_only_when_they_keep_coming():
-    losses, own, other = new(), object(), object()
-    for writes in ([(own, *one(b"log"))], [(other, *one(b"k"))], *[[(other, b"", None)]] * 2):
-        losses.check_own_writes([one(b"k")], writes, own, bytes)
-    with pytest.raises(UsageError, match="b'k' outside its transaction"):
-        losses.check_own_writes([one(b"k")], [(other, *one(b"k"))], own, bytes)

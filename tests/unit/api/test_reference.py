@@ -22,7 +22,7 @@ PUBLIC = {
         write write_batch write_if""",
     "family": f"{KEYSPACE} id name",
     "snapshot": f"{MAPPING} close closed family sequence",
-    "transaction": f"{READS} {WRITES} closed commit keys rollback sequence",
+    "transaction": f"{READS} {WRITES} closed commit keys outside rollback sequence",
     "typed": f"""{WRITES} count get get_many scan items keys values close family get_versioned update watch within raw
         key_bytes value_bytes value_of pair_of""",
 }

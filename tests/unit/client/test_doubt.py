@@ -202,7 +202,8 @@ def test_an_error_that_the_program_keeps_does_not_keep_old_versions(ending):
             async with db.transaction() as txn:
                 await txn.get_many([A, B])
                 txn.put(A, b"mine")
-                await other.put(A, b"other")
+                with txn.outside():
+                    await other.put(A, b"other")
                 if ending == "error in the block":
                     raise NoKVError("the program's own")
         except NoKVError as error:

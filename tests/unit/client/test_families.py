@@ -51,13 +51,15 @@ async def program(db):
         async with db.transaction() as txn:
             await txn.get(b"k", family=a)
             txn.put(b"lost", b"", family=b)
-            await a.delete_range(b"j", b"l")
+            with txn.outside():
+                await a.delete_range(b"j", b"l")
     assert (await rows(a), await rows(b)) == ([], [(b"k", b"b")])
 
     with pytest.raises(Conflict) as changed:
         async with db.transaction() as txn:
             txn.put(b"k", await txn.get(b"k", family=b), family=b)
-            await b.put(b"k", b"b")
+            with txn.outside():
+                await b.put(b"k", b"b")
     with pytest.raises(Conflict) as unexpected:
         await b.put(b"k", b"lost", expect=0)
     for conflict in (changed.value, unexpected.value):
@@ -111,9 +113,9 @@ async def keys_of_an_older_client(db):
 
 
 def test_batches_do_not_use_up_the_numbers_of_families():
-    kept = batch_family(Keyspace("a", 256))
+    kept = batch_family(Keyspace("a", 256), frozenset())
     for number in range(257, 1000):
-        assert family_of_batch_id(batch_family(Keyspace("a", number)).id) != kept.space
+        assert family_of_batch_id(batch_family(Keyspace("a", number), frozenset()).id) != kept.space
     assert family_of_batch_id(kept.id) is kept.space
 
 

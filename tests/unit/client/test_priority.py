@@ -1,4 +1,4 @@
-"""Stray writes, claims and scans over deleted rows in the transactions of a cluster. tests/sim checks progress."""
+"""Claims and scans over deleted rows in the transactions of a cluster. tests/sim checks progress."""
 
 import asyncio
 import random
@@ -7,52 +7,10 @@ from functools import partial
 import pytest
 
 import nokv
+from nokv._ext.base.scopes import current_rank
 from nokv.client.txn import overlay
 from nokv.cluster.mvcc.claims import is_claim
-from nokv.errors import UsageError
 from tests.sim.cluster.stage import A, B, Z, play
-
-
-async def in_a_transaction(db):
-    async with db.transaction() as txn:
-        txn.put_many({A: b"5", Z: b""})
-
-
-STRAY_WRITES = [
-    lambda db: db.put(A, b"5"),
-    lambda db: db.put(A, b"5", ttl_ms=10**7),
-    lambda db: db.put_many({A: b"5", Z: b""}),
-    lambda db: db.put_many({A: b"5"}, atomic=False),
-    lambda db: db.delete(A),
-    lambda db: db.delete_many([A]),
-    lambda db: db.delete_range(prefix=A),
-    lambda db: db.increment(A),
-    lambda db: db.pop(A),
-]
-
-
-def test_a_stray_write_ends_the_call_at_once():
-    async def script(stage):
-        db = await stage.client()
-        family = await db.family("f", create=True)
-
-        async def function(txn, space, write, reads_again):
-            calls.append(await txn.get(A, family=space))
-            await db.put(b"log", b"")
-            await write(space or db)
-            if reads_again:
-                await txn.get(B)
-            txn.put(B, b"")
-
-        cases = [(space, write) for space in (None, family) for write in STRAY_WRITES] + [(None, in_a_transaction)]
-        for number, (space, write) in enumerate(cases):
-            calls = []
-            await (space or db).put(A, b"1")
-            with pytest.raises(UsageError, match=f"{A!r} outside its transaction"):
-                await db.run(partial(function, space=space, write=write, reads_again=number % 2))
-            assert calls == [b"1"] and await db.get(B) is None
-
-    play(script)
 
 
 async def with_priority(db, other, then):
@@ -62,7 +20,7 @@ async def with_priority(db, other, then):
         await txn.get(A)
         txn.put(B, b"")
         await asyncio.sleep(0.02)
-        if txn.scope.rank:
+        if current_rank(txn.backend):
             return await then(txn)
         await lose.put(None)
         await lose.join()
@@ -87,7 +45,8 @@ def test_only_the_writes_of_claimed_keys_wait_although_they_share_a_request_with
         has_priority, may_end = asyncio.Event(), asyncio.Event()
 
         async def then(txn):
-            await db.put(b"log", b"")
+            with txn.outside():
+                await db.put(b"log", b"")
             has_priority.set()
             await may_end.wait()
 
@@ -115,8 +74,12 @@ def test_a_store_that_knows_no_claims_only_gives_no_priority():
         def as_unknown(route, commands, **options):
             return attempt(route, b"\x01\x07" + commands[2:] if is_claim(commands) else commands, **options)
 
+        async def write_beside(txn):
+            with txn.outside():
+                await other.put(B + b"x", b"")
+
         db.backend.sender.attempt = as_unknown
-        await with_priority(db, other, lambda txn: other.put(B + b"x", b""))
+        await with_priority(db, other, write_beside)
         assert await db.get(B) == b""
 
     play(script)
@@ -178,6 +141,7 @@ def test_scans_that_jump_show_the_right_rows_and_still_conflict(monkeypatch):
             async with db.transaction() as txn:
                 while rows := await txn.scan(limit=5, values=False).fetch(5):
                     txn.delete_many(rows)
-                await db.put(keys[2] + b"-new", b"")
+                with txn.outside():
+                    await db.put(keys[2] + b"-new", b"")
 
     play(script)

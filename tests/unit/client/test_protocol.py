@@ -38,7 +38,8 @@ def change(reads, writes, between=None):
         if reads:
             await txn.get_many([key.encode() for key in reads])
         if pending:
-            await pending.pop()()
+            with txn.outside():
+                await pending.pop()()
         txn.put_many({key.encode(): b"1" for key in writes})
 
     return function
@@ -315,7 +316,8 @@ async def times_to_live_are_checked(t):
     async def function(txn, between=None):
         left_s = round(await txn.ttl(b"z") / 1000)
         if between:
-            await between()
+            with txn.outside():
+                await between()
         txn.put(b"a", b"1", ttl_ms=20_000)
         txn.put(b"b", b"1", expires_at_ms=txn.now_ms() + 30_000)
         txn.put(b"c", b"1")
@@ -354,7 +356,8 @@ async def later_reads_repeat_the_earlier_ones(t):
     async def function(txn, between):
         values = [await txn.get(b"a"), await txn.get(b"a")]
         if between:
-            await between.pop()()
+            with txn.outside():
+                await between.pop()()
         values += [await txn.get(b"z"), await txn.contains(b"b")]
         txn.put_many({b"a": b"1", b"z": b"1", b"b": b"1"})
         return values
@@ -368,7 +371,8 @@ async def an_outdated_attempt_does_not_count(t):
     async def function(txn, between, fallback):
         await txn.get(b"a")
         if between:
-            await between.pop()()
+            with txn.outside():
+                await between.pop()()
         try:
             return await txn.count(b"x")
         except Exception:

@@ -206,7 +206,8 @@ async def lazy_reads(stage):
 
         async def function(txn, seen=seen, second_read=second_read):
             first = await txn.get(A)
-            await other.run(adding(A, Z))
+            with txn.outside():
+                await other.run(adding(A, Z))
             await other.backend.finishing.wait()
             with suppress(Conflict):  # that does not make the attempt count
                 seen.append((first, await second_read(txn)))
@@ -217,7 +218,8 @@ async def lazy_reads(stage):
         assert second in (first, [(Z, first)])
 
     async def concurrent(txn):
-        return await asyncio.gather(txn.get(A), txn.get(Z), other.run(adding(A, Z)))
+        with txn.outside():
+            return await asyncio.gather(txn.get(A), txn.get(Z), other.run(adding(A, Z)))
 
     first, second, _ = await db.run(concurrent)
     assert first == second
@@ -341,7 +343,8 @@ async def nested_runs(stage):
         await adding(A)(txn)
         attempts.append(None)
         if len(attempts) == 1:
-            await other.run(adding(A))
+            with txn.outside():
+                await other.run(adding(A))
         elif len(attempts) == 2:
             may_begin.set()
             await later
@@ -362,7 +365,8 @@ async def recreated_family(stage):
     db = await stage.client()
     await (await db.family("jobs", create=True)).put(b"old", b"")
     async with db.transaction(isolation="snapshot") as txn:
-        await db.drop_family("jobs")
+        with txn.outside():
+            await db.drop_family("jobs")
         await db.family("jobs", create=True)
         assert await rows(txn, family="jobs") == [] and await txn.get(b"old", family="jobs") is None
 

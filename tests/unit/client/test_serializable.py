@@ -40,14 +40,16 @@ async def program(db):
         async with db.transaction() as txn:
             assert await txn.get(b"0-absent") is None
             txn.put(b"z", b"")
-            await db.put(b"0-absent", b"")
+            with txn.outside():
+                await db.put(b"0-absent", b"")
     assert await db.get(b"z") is None
 
     await db.put_many({b"job:1": b"", b"job:2": b""})
     async with db.transaction() as txn:  # a write behind the part that was scanned is no conflict
         assert await rows(txn, b"job:", limit=1) == [b"job:1"]
         txn.delete(b"job:1")
-        await db.put(b"job:3", b"")
+        with txn.outside():
+            await db.put(b"job:3", b"")
 
     async with db.write_batch() as batch:  # the range is emptied at the commit
         batch.put(b"job:0", b"")
@@ -117,7 +119,8 @@ def test_a_time_to_live_that_was_read_is_checked():
     async def warn(db, meanwhile):
         async with db.transaction() as txn:
             await txn.ttl(b"lease")
-            await db.put(meanwhile, b"mine", ttl_ms=60_000)
+            with txn.outside():
+                await db.put(meanwhile, b"mine", ttl_ms=60_000)
             txn.put(b"ends soon", b"")
 
     async def program(db):
@@ -142,7 +145,8 @@ def test_when_the_expiry_of_a_key_that_was_read_conflicts(tmp_path, on_cluster):
                     await wait(2)
                     assert await db.get(b"lease") is None
                     if taken_over:
-                        await db.put(b"lease", b"theirs", expect=0)
+                        with txn.outside():
+                            await db.put(b"lease", b"theirs", expect=0)
                     txn.put(written, b"")
             except Conflict:
                 return False

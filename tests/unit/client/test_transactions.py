@@ -82,12 +82,14 @@ async def test_conflicts(cluster: FakeCluster) -> None:
             async with db.transaction() as txn:
                 await txn.get(b"z")
                 txn.put_many({b"a": b"mine", b"z": b"mine"})
-                await db.put(b"z", b"theirs")
+                with txn.outside():
+                    await db.put(b"z", b"theirs")
         assert found.value.first == b"z"
         assert txn.closed
         async with db.transaction() as txn:  # has read nothing
             txn.put_many({b"a": b"mine", b"z": b"mine"})
-            await db.put(b"z", b"theirs")
+            with txn.outside():
+                await db.put(b"z", b"theirs")
         assert await db.get_many([b"a", b"z"]) == [b"mine", b"mine"]
 
         async def add(txn: Any) -> int:
@@ -246,7 +248,7 @@ async def test_verbs_that_are_transactions_or_scans(cluster: FakeCluster) -> Non
         await db.delete_range(b"k2", b"k8")
         assert list(cluster.data()) == [b"k0", b"k1", b"k8", b"k9"]
         assert await db.contains(b"k0") and not await db.contains(b"k2")
-        await db.delete_range()
+        await db.clear()
         assert cluster.data() == {}
 
 

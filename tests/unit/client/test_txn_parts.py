@@ -483,7 +483,8 @@ async def test_a_commit_keeps_its_hold_while_it_is_repeated_and_releases_it_at_i
 async def test_conflicts_name_the_key_within_its_family(t):
     async def function(txn):
         await txn.get(b"k", family=users)
-        await theirs.put(b"k", b"%d" % len(t.lines))
+        with txn.outside():
+            await theirs.put(b"k", b"%d" % len(t.lines))
         await txn.get(b"l", family=users)
         txn.put(b"k", b"", users)
 

@@ -555,7 +555,7 @@ if child == 0:
     assert next(scan) == (b"a", b"table") and dict(db.scan()) == {{b"a": b"table", b"k": b"v"}}
     assert snapshot.get(b"k") == b"v" and db.stats()["entries"]["memtable"] == 1 and not db.refresh()
     writes = (
-        lambda: db.put(b"k", b"w"), lambda: db.delete_range(None, None), lambda: db.put_many([(b"k", b"w")] * 2),
+        lambda: db.put(b"k", b"w"), lambda: db.clear(), lambda: db.put_many([(b"k", b"w")] * 2),
         lambda: db.run(lambda txn: txn.put(b"k", b"w")), lambda: db.family("new", create=True),
         db.flush, db.compact, db.sync, lambda: db.ingest_sst([]), lambda: db.checkpoint({path!r} + "-copy"),
     )

@@ -82,7 +82,7 @@ def test_open_bounds_and_families(db: nokv.DB) -> None:
     db.delete_range(b"n", None)
     assert list(db) == [b"m"]
     assert len(list(other.scan())) == 5
-    other.delete_range(None, None)
+    other.clear()
     assert list(other.scan()) == [] and list(db) == [b"m"]
     db.clear()
     assert list(db) == []
@@ -116,7 +116,7 @@ def test_a_batch_keeps_its_order(db: nokv.DB) -> None:
         batch.put(b"002", b"before")
         batch.delete_range(b"001", b"004")
         batch.put(b"003", b"after")
-        batch.delete_range(None, None, family="other")
+        batch.delete_range(prefix=b"", family="other")
     assert list(db.scan()) == [(b"000", b"v"), (b"003", b"after"), (b"004", b"v")]
     assert len(batch) == 4
     assert decode_batch(batch.payload(1))[1][1] == (3, 0, b"001", b"\x00004")
@@ -262,7 +262,8 @@ def test_transactions(db: nokv.DB) -> None:
     assert list(db.scan(b"002", b"009")) == [(b"005", b"mine"), (b"008", b"v")]
     with db.transaction() as txn:
         txn.delete_range(b"002", b"008")
-        db.put(b"004", b"written meanwhile, not read")
+        with txn.outside():
+            db.put(b"004", b"written meanwhile, not read")
     assert list(db.scan(b"002", b"009")) == [(b"008", b"v")]  # the commit came later
 
 
@@ -274,7 +275,7 @@ def test_a_range_delete_conflicts_with_what_was_read(db: nokv.DB, flush: bool) -
         txn = db.transaction()
         read(txn)
         txn.put(b"x", b"y")
-        db.delete_range(start, end)
+        db.delete_range(start or b"", end)
         if flush:
             db.flush()
         try:

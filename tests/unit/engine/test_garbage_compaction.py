@@ -340,7 +340,7 @@ def test_space_of_a_deleted_range_comes_back_by_itself() -> None:
     store.db.delete_range(b"a", b"y")
     store.settle()
     assert store.size() < full / 100
-    store.db.delete_range(None, None)
+    store.db.clear()
     assert store.settle() >= 1
     assert (store.size(), store.tables()) == (0, 0)
     assert store.settle() == 0

@@ -1,4 +1,4 @@
-"""A call of `run` that keeps losing in a directory gets priority, and a function's stray write ends it."""
+"""A call of `run` that keeps losing in a directory gets priority."""
 
 import asyncio
 import contextlib
@@ -95,7 +95,8 @@ def test_a_write_waits_for_a_call_with_priority_while_reads_and_other_writes_go_
         until(lambda: waiters)
         assert start(lambda: (space.get(b"k"), list(space.scan(prefix=b"k")))).result() == (b"1", [(b"k", b"1")])
         start(space.put, b"other", b"").result()
-        space.put(b"log", b"")
+        with txn.outside():
+            space.put(b"log", b"")
         assert not waiting.done()
         return waiting
 
@@ -104,34 +105,6 @@ def test_a_write_waits_for_a_call_with_priority_while_reads_and_other_writes_go_
 
     with_priority(db, read, meanwhile, lambda: space.put(b"k", b"1")).result()
     assert space.get(b"k") != b"1"
-
-
-@each_write
-def test_a_stray_write_ends_the_call_at_once(db, write):
-    def function(txn):
-        calls.append(txn.get(b"k", family="f"))
-        db.put(b"k", b"the same key of another family")
-        write(db.family("f"))
-        txn.put(b"result", b"")
-
-    calls = []
-    db.family("f").put(b"k", b"1")
-    with pytest.raises(nokv.UsageError, match="b'k' outside its transaction"):
-        db.run(function)
-    assert calls == [b"1"] and db.get(b"result") is None
-
-
-def test_a_nested_call_is_a_stray_write_only_if_it_writes_what_was_read(db):
-    def function(txn, key):
-        txn.put(b"result", txn.get(b"k", b""))
-        db.run(lambda inner: inner.increment(key))
-        if db.get(b"k") is None:
-            as_another_writer(db.put, b"k", b"1")
-
-    db.run(partial(function, key=b"log"))
-    assert db.get(b"log") == b"2"
-    with pytest.raises(nokv.UsageError, match="outside its transaction"):
-        db.run(partial(function, key=b"k"))
 
 
 def test_the_threads_of_a_function_write_between_the_many_keys_that_it_has_read(db, start):
@@ -242,7 +215,8 @@ async def holding(db):
         if not current_rank(db._target):
             await as_another_task(db.put(b"k", b"1"))
         else:
-            await asyncio.gather(db.put(b"log", b""), asyncio.to_thread(db._target.put, b"log", b""))
+            with txn.outside():
+                await asyncio.gather(db.put(b"log", b""), asyncio.to_thread(db._target.put, b"log", b""))
             has_priority.set()
             await may_end.wait()
         txn.put(b"k", b"%d" % (await txn.count(b"x") + 100))
@@ -293,23 +267,3 @@ async def test_a_cancelled_call_ends_its_claim(memory_path, shared):
     async with nokv.aio.open(memory_path, shared=shared, durability="process") as db, holding(db) as call:
         call.cancel()
         await db.put(b"k", b"2")
-
-
-@pytest.mark.parametrize("sync", [False, True], ids=["inline", "on a thread"])
-async def test_the_stray_write_of_a_task_ends_its_call_and_no_other(memory_path, shared, sync):
-    async def stray(txn):
-        await has_read.wait()
-        txn.put(b"result", b"%d" % await balances.within(txn).get("a", 0))
-        await asyncio.gather(balances.put("a", 10, sync=sync))
-        has_written.set()
-
-    async def innocent(txn):
-        txn.put(b"result", b"%d" % await balances.within(txn).get("a", 0))
-        has_read.set()
-        await has_written.wait()
-
-    has_read, has_written = asyncio.Event(), asyncio.Event()
-    async with nokv.aio.open(memory_path, shared=shared, durability="process") as db:
-        balances = db.typed(key=str, value=int)
-        first, second = await asyncio.gather(db.run(stray), db.run(innocent), return_exceptions=True)
-        assert isinstance(first, nokv.UsageError) and second is None and await db.get(b"result") == b"10"

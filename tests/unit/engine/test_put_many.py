@@ -95,7 +95,7 @@ def test_the_error_names_the_pair(db: nokv.DB, bad: Any, kind: type[Exception], 
     batch = WriteBatch()
     batch.put(b"before", b"1")
     batch.delete(b"gone")
-    with db.transaction() as transaction:
+    with db.transaction() as transaction, transaction.outside():
         for put_many in (db.put_many, db.family("other").put_many, batch.put_many, transaction.put_many):
             with pytest.raises(nokv.UsageError) as caught:
                 put_many(pairs())

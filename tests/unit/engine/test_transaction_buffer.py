@@ -141,7 +141,8 @@ def test_a_step_costs_the_same_in_a_long_transaction(db: nokv.DB, work: Callable
         began = time.thread_time()
         with db.transaction() as txn:
             work(txn, count)
-            db.family("other").put(b"key", b"")  # Now the commit has to check the ranges that were read.
+            with txn.outside():
+                db.family("other").put(b"key", b"")  # Now the commit has to check the ranges that were read.
         return (time.thread_time() - began) / count
 
     short = min(cost_s(100) for _ in range(2))

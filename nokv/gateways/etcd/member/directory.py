@@ -337,7 +337,7 @@ def _load(workdir: str, dump: Dump, source: bytes) -> None:
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
         if any(db.scan(limit=1)):  # An interrupted import has left these rows.
-            db.delete_range(None, None)
+            db.clear()
 
         # The mark of a finished import is written last.
         machine = Machine(db, PARSERS)

@@ -237,7 +237,7 @@ class ClusterDatabase(Database):
 
         for attempts_left in reversed(range(ATTEMPTS_ALONE_MAX)):
             try:
-                async with self.client.transaction(isolation="snapshot") as transaction:
+                async with self._transaction() as transaction:
                     snapshot = _Snapshot(transaction)
                     call, result = await snapshot.run(partial(run, snapshot))
                     await self._commit_with_sizes(snapshot, call)
@@ -246,6 +246,13 @@ class ClusterDatabase(Database):
                 if not attempts_left:
                     raise
         return result
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[AsyncClusterTransaction]:
+        """Yield a transaction whose block may write beside it, and may start the tasks of other connections."""
+        async with self.client.transaction(isolation="snapshot") as transaction:
+            with transaction.outside():
+                yield transaction
 
     async def _commit_with_sizes(self, snapshot: _Snapshot, call: Call) -> None:
         """Commit a call. Under `maxmemory`, the same transaction records how much its keys have grown."""
@@ -258,7 +265,7 @@ class ClusterDatabase(Database):
             self.unrecorded_ms = call.unit.clock_us() // 1000
 
     async def read_snapshot[T](self, function: Callable[[Call], T]) -> T:
-        async with self.client.transaction(isolation="snapshot") as transaction:
+        async with self._transaction() as transaction:
             snapshot = _Snapshot(transaction)
             return await snapshot.run_on_thread(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
@@ -268,7 +275,7 @@ class ClusterDatabase(Database):
             snapshot = _Snapshot(transaction)
             return await snapshot.run(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
-        async with self.client.transaction(isolation="snapshot") as transaction:
+        async with self._transaction() as transaction:
             yield read
 
     async def drop(self, prefix: bytes) -> None:
@@ -443,7 +450,7 @@ class ClusterDatabase(Database):
         try:
             while True:
                 began_s = clock()
-                async with self.client.transaction(isolation="snapshot") as transaction:
+                async with self._transaction() as transaction:
                     snapshot = _Snapshot(transaction)
                     call = None  # stays None if a conflict comes before the jobs have run
                     try:

@@ -73,7 +73,8 @@ def test_readers_agree_with_a_model_before_and_after_a_sweep(tmp_path: Path, see
             for segment in view.promoted.joined_segments(low, high):
                 batch, space = WriteBatch(), segment.space
                 if floor and space:
-                    batch.delete_range(*segment.engine_range(), space.id)
+                    first, end = segment.engine_range()
+                    batch.delete_range(first or b"", end, space.id)
                 bounds = encode_key(segment.low), encode_key(segment.high) if segment.high else b""
                 how = {"plain_family": space.id if space else 0, "keep": segment.keep, "skip": segment.skip}
                 sweep(db, db.sequence, *bounds, safe, 3, 1, promoted=bool(space), limit=999, batch=batch,

@@ -121,7 +121,8 @@ def test_run_repeats_a_transaction_as_often_as_it_may(join, conflicts):
     def add(txn):
         seen.append(txn.get(b"n", b"0"))
         if len(seen) <= conflicts:
-            other[b"n"] = b"%d" % len(seen)
+            with txn.outside():
+                other[b"n"] = b"%d" % len(seen)
         txn.put(b"n", seen[-1] + b"!")
 
     with pytest.raises(nokv.Conflict) if conflicts == 3 else contextlib.nullcontext():
@@ -245,7 +246,8 @@ def test_the_examples_of_the_manual_work(tmp_path):
 def test_a_transaction_uses_a_family_that_is_younger(join):
     other, db = join(), join()
     with db.snapshot() as before, db.transaction() as txn:
-        other.family("jobs", create=True).put(b"later", b"")
+        with txn.outside():
+            other.family("jobs", create=True).put(b"later", b"")
         txn.put(b"a", txn.get(b"a", b"1", family="jobs"), family="jobs")
         assert dict(before.family("jobs")) == {}
         with pytest.raises(nokv.NotFound):

@@ -129,7 +129,8 @@ def test_the_deletion_that_announces_a_new_family_is_no_conflict(handles, is_wri
         assert list(txn.scan(family=jobs)) == []
         txn.setdefault(b"next", b"own", family=jobs)
         if is_written:
-            other.family("jobs").put(b"next", b"other")
+            with txn.outside():
+                other.family("jobs").put(b"next", b"other")
     assert dict(jobs) == {b"next": b"other" if is_written else b"own"}
 
 
@@ -141,7 +142,8 @@ def test_in_a_new_family_only_a_write_to_what_was_read_conflicts(handles, writte
     with pytest.raises(nokv.Conflict) if written in (b"a", b"c", b"d1") else contextlib.nullcontext():
         with db.transaction() as txn:
             users = db.family("users", create=True)
-            other.family("users").put(written, b"other")
+            with txn.outside():
+                other.family("users").put(written, b"other")
             assert txn.get_many([b"a", b"c"], family=users) == [None, None]
             assert list(txn.scan(prefix=b"d", family=users)) == []
             txn.put(b"own", b"", family=users)
