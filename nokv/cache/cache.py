@@ -363,10 +363,10 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
         process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
-        Two calls share a result only if they run the same code, with the same defaults, captured values and `self`, on
-        arguments of the same exact types and values. `name` stands for the code. `key` returns what stands for the
-        arguments. `ignore` leaves out the arguments with these names or positions, and the captured variables with
-        these names.
+        A result belongs to the function's code, the exact arguments, and the immutable values that the function and its
+        decorators have captured or as defaults now. A nested function or a bound method that holds anything else has
+        results of its own. `name` stands for the code. `key` returns what stands for the arguments. `ignore` leaves out
+        the arguments with these names or positions, and the captured variables with these names.
 
         `function.__cache_key__(*args)` returns the key, and `function.cache_clear()` removes all results. If the cache
         fails, the function runs."""
@@ -381,7 +381,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         encode_key(tag, self._serializer)
 
         def decorate(function: Callable[P, T]) -> Memoized[P, T]:
-            keys = Keys(function, name, key, ignored_names(function, ignored, key) if ignored else ())
+            keys = Keys(self, function, name, key, ignored_names(function, ignored, key) if ignored else ())
             memo = Memo(self, MemoBacking(), keys, expire, tag, wait)
             wrapper = memoized(memo)
             wrapper.cache_clear = functools.partial(_clear_results, memo)
@@ -425,7 +425,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 class MemoBacking:
     """The `Backing` of a memoized function (memoize/memo.py) in a `Cache`."""
 
-    def storable(self, cache: Cache, key: str, result: Any) -> Any:
+    def storable(self, cache: Cache, result: Any) -> Any:
         return storable(result, cache._serializer)
 
     def leases(self, cache: Cache) -> Leases:

@@ -240,15 +240,11 @@ def encode_entry(
     tag: bytes,
     serializer: Serializer | None,
     key: bytes = b"",
-    *,
-    uses_columns: bool = False,
 ) -> bytes:
-    """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name.
-
-    With `uses_columns`, many floats or dataclasses get a form that is faster, but a miss for release 0.9.0."""
+    """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name."""
     kind = type(value)
     if key:
-        code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer, uses_columns)
+        code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer)
     elif kind is bytes:
         code, body = BYTES, value
     elif kind is str:
@@ -256,23 +252,23 @@ def encode_entry(
     elif kind is int:
         code, body = INTEGER, b"%x" % value
     elif kind is Record:
-        code, body = RECORD, NUMBER.pack(value.mode) + _inner_entry(value.value, None, uses_columns)
+        code, body = RECORD, NUMBER.pack(value.mode) + _inner_entry(value.value, None)
     elif kind is Pickled:
         code, body = PICKLE, value.data
     elif serializer and kind not in SCALARS:
         code, body = serializer.kind, serializer.dumps(value)
     else:
         dumps, _ = _json()
-        tree = _JsonWriter(exact=kind is Exact, uses_columns=uses_columns).tree(value.value if kind is Exact else value)
+        tree = _JsonWriter(exact=kind is Exact).tree(value.value if kind is Exact else value)
         code, body = JSON, dumps(tree).encode(errors="surrogatepass")
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, access_time) + body
 
 
-def _inner_entry(value: Any, serializer: Serializer | None, uses_columns: bool) -> bytes:
+def _inner_entry(value: Any, serializer: Serializer | None) -> bytes:
     """Return the entry inside a KEYED or RECORD one. Only the outer entry has an access time, an expiry and a tag."""
-    return encode_entry(value, access_time=0, expires_ms=0, tag=b"", serializer=serializer, uses_columns=uses_columns)
+    return encode_entry(value, access_time=0, expires_ms=0, tag=b"", serializer=serializer)
 
 
 def renewed(entry: bytes, access_time: int, expires_ms: int) -> bytes:
@@ -358,9 +354,8 @@ class _JsonWriter:
     """Gives values a form for JSON. Types that JSON lacks become {"": [type name, content]}, so that every value is
     restored exactly. Only with `exact` does that hold for a scalar of numpy."""
 
-    def __init__(self, *, exact: bool, uses_columns: bool) -> None:
+    def __init__(self, *, exact: bool) -> None:
         self.exact = exact
-        self.uses_columns = uses_columns
 
     def tree(self, value: Any) -> Any:
         kind = type(value)
@@ -389,7 +384,7 @@ class _JsonWriter:
     def _list(self, items: list[Any]) -> Any:
         """The items of a list are usually alike, and then need no Python call each."""
         kinds = set(map(type, items))
-        if kinds == {float} and self.uses_columns and len(items) >= COLUMN_ROWS_MIN:
+        if kinds == {float} and len(items) >= COLUMN_ROWS_MIN:
             return {"": ["floats", [_base64(struct.pack(f"<{len(items)}d", *items))]]}
         if kinds <= _JSON_SCALARS or (kinds == {list} and _are_plain(chain.from_iterable(items))):
             return items
@@ -407,7 +402,7 @@ class _JsonWriter:
 
     def _columns(self, items: Collection[Any]) -> dict[str, Any] | None:
         """Return the form of many objects of one dataclass, or None for any other items."""
-        if not self.uses_columns or len(items) < COLUMN_ROWS_MIN or len(set(map(type, items))) != 1:
+        if len(items) < COLUMN_ROWS_MIN or len(set(map(type, items))) != 1:
             return None
         parts = column_parts(list(items))
         return None if parts is None else {"": [COLUMNS, self._list(parts)]}

@@ -83,9 +83,7 @@ class Entries:
     def encode(self, key: Any, name: bytes, value: Any, expires_ms: int, tag: bytes) -> bytes:
         """Return the entry for a value. It includes the key if `name` has only its hash."""
         whole_key = encode_key(key, self.serializer) if name[self._key_start] == HASHED else b""
-        may_miss = self.store.size_limit is not None  # Otherwise a process of release 0.9.0 would raise for columns.
-        access_time = self.access_time()
-        return encode_entry(value, access_time, expires_ms, tag, self.serializer, whole_key, uses_columns=may_miss)
+        return encode_entry(value, self.access_time(), expires_ms, tag, self.serializer, whole_key)
 
     def value(self, entry: bytes, default: Any) -> Any:
         """Decode a value. One that this process cannot restore is a miss, unless the cache has no size limit."""

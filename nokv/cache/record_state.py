@@ -37,6 +37,8 @@ __all__ = ["changed_type", "key_json", "supplement", "with_supplement"]
 
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
+# A record's field may hold a whole number in place of its declared type. It comes back as an equal number of that type.
+_WIDENINGS = ((int, float), (int, Decimal))
 _SETS = (set, frozenset)
 _MAPPINGS = (dict, getattr(builtins, "frozendict", dict))  # Python 3.14 has no frozendict.
 _UNSET = "-"  # A supplement lists a model's unset fields under this key, which cannot be the name of a field.
@@ -177,8 +179,9 @@ def changed_type(given: list[Any], found: list[Any]) -> str | None:
     if len(given) != len(found):
         return "a collection would come back with another size"
     if list(map(type, given)) != list(map(type, found)):
-        old, new = next(pair for pair in zip(map(type, given), map(type, found), strict=True) if pair[0] is not pair[1])
-        return f"a {old.__name__} would come back as a {new.__name__}"
+        for old, new in dict.fromkeys(zip(map(type, given), map(type, found), strict=True)):
+            if old is not new and (old, new) not in _WIDENINGS:
+                return f"a {old.__name__} would come back as a {new.__name__}"
     found_groups = _by_class(found)
     for kind, group in _by_class(given).items():
         columns = zip(_columns(kind, group), _columns(kind, found_groups[kind]), strict=True)

@@ -17,7 +17,7 @@ from nokv.cache.codec import MISSING
 from nokv.cache.memoize.keys import Keys
 from nokv.cache.memoize.leases import NO_LEASE, Leases
 from nokv.cache.store import log
-from nokv.errors import NoKVError, Unavailable, UsageError
+from nokv.errors import NoKVError, Unavailable
 
 __all__ = ["Backing", "Memo", "memoized"]
 
@@ -35,8 +35,8 @@ _received: dict[bytes, Any] = {}
 class Backing(Protocol):
     """What a memoized function needs of its cache beyond `get`, `set` and `read_only`. It has no state of its own."""
 
-    def storable(self, cache: Any, key: str, result: Any) -> Any:
-        """Return what to store for a result. Raise an error if a hit would have other types."""
+    def storable(self, cache: Any, result: Any) -> Any:
+        """Return what to store for a result. Raise an error if a hit would not behave like it."""
 
     def leases(self, cache: Any) -> Leases:
         """Return the leases that this process holds in the cache."""
@@ -174,22 +174,10 @@ class Memo:
         if began < self._bypass_until or self.expire == 0 or self.cache.read_only:
             return False
         try:
-            self._require_unchanged(entry)
-            return bool(
-                self.cache.set(entry, self.backing.storable(self.cache, entry, value), self.expire, tag=self.tag)
-            )
+            return bool(self.cache.set(entry, self.backing.storable(self.cache, value), self.expire, tag=self.tag))
         except Exception as error:  # a serializer may raise anything
             self._failed(error, began)
             return False
-
-    def _require_unchanged(self, entry: str) -> None:
-        """Raise UsageError if the function's captured values are no longer those in the key `entry`. The result may
-        then belong to the old values or to the new ones."""
-        if not self.keys.is_current(entry, self.cache):
-            raise UsageError(
-                "a value that it has captured, or its self, changed during a call",
-                hint="if the result does not depend on that variable, name it in memoize's ignore=",
-            )
 
     def _take(self, entry: str, deadline: float) -> bytes | None:
         """Return a lease's token, NO_LEASE if the caller should compute without one, or None if it should wait."""

@@ -29,7 +29,7 @@ from nokv.cache.codec import MISSING, PICKLE, Pickled, Record, make_serializer
 from nokv.cache.directory import FOLDER_MODE, DirectoryStore
 from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
 from nokv.cache.memoize.leases import Leases
-from nokv.cache.memoize.results import read_back, require_same_types, storable
+from nokv.cache.memoize.results import storable
 from nokv.cache.store import FALLBACK
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
 from nokv.compat.diskcache.disk import (
@@ -750,13 +750,8 @@ for _name in (*DEFAULT_SETTINGS, *COUNTERS, *MEASURES):
 class MemoBacking:
     """The `Backing` of a memoized function (memoizing.py) in a `Cache`, whose results pass through its Disk."""
 
-    def storable(self, cache: Cache, key: str, result: Any) -> Any:
-        if not cache._hooked:
-            return storable(result, cache._serializer)
-        stored = cache._stored_value(result, key=key)
-        serializer = None if cache._pickles else cache._serializer  # The Disk does the pickling.
-        require_same_types(result, cache._load(read_back(stored, serializer)))
-        return result
+    def storable(self, cache: Cache, result: Any) -> Any:
+        return result if cache._hooked else storable(result, cache._serializer)  # A Disk is the program's serializer.
 
     def leases(self, cache: Cache) -> Leases:
         return native.MemoBacking().leases(cache._cache)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
 from nokv.cache.codec import MISSING, SCALARS, stable_repr
-from nokv.cache.memoize.fingerprint import Fingerprint, Role
+from nokv.cache.memoize.fingerprint import Fingerprint
 from nokv.cache.memoize.keys import Keys
 from nokv.cache.memoize.memo import Backing, Memo, memoized
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
@@ -37,7 +37,7 @@ def memoize(
     """Return the decorator of `Cache.memoize`."""
 
     def decorate(function: Any) -> Any:
-        return memoized(_ImportingMemo(cache, backing, Keys(function, name, ignored=ignore), expire, tag, typed))
+        return memoized(_ImportingMemo(cache, backing, Keys(cache, function, name, ignored=ignore), expire, tag, typed))
 
     return decorate
 
@@ -48,7 +48,7 @@ def memoize_stampede(
     """Return the decorator of the recipe `memoize_stampede`."""
 
     def decorate(function: Any) -> Any:
-        keys = Keys(function, name, ignored=ignore)
+        keys = Keys(cache, function, name, ignored=ignore)
         keys.name += "~"  # its entries differ from those of `memoize`
         return memoized(_EarlyMemo(cache, backing, keys, expire, tag, beta))
 
@@ -92,7 +92,7 @@ class _ImportingMemo(Memo):
             return False
         if self.keys.sees_order and len(kwargs) > 1:
             return False
-        fingerprint = Fingerprint(Role.ARGUMENT, "", self.cache)
+        fingerprint = Fingerprint(self.cache)
         values = args_to_key((), args, kwargs, False, self.keys.ignored)
         return all(type(value) in SCALARS or fingerprint.text(value) == stable_repr(value) for value in values)
 
@@ -101,7 +101,7 @@ class _ImportingMemo(Memo):
 
         diskcache has not recorded which code computed them. They go to the first function that asks for them, so that a
         later change of that function gets new results."""
-        setting, prefix = f"imported:{name}", self.keys.prefix(self.cache)
+        setting, prefix = f"imported:{name}", self.keys.prefix
         if setting not in self.backing.settings(self.cache):
             self.cache.reset("imported")  # This reads all settings again.
         if setting not in self.backing.settings(self.cache):

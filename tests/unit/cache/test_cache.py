@@ -182,7 +182,7 @@ def test_one_caller_computes_and_a_dead_one_is_replaced(cache, monkeypatch):
 
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(lambda _: (together.wait(), double(1))[1], range(4))) == {(1, 1)}
-    assert double.__cache_key__({"a", "b"}, x=1, y=2) == double.__cache_key__({"b", "a"}, y=2, x=1)
+    assert double.__cache_key__({"a", "b"}, x=1, y=2) == double.__cache_key__({"b", "a"}, x=1, y=2)
     monkeypatch.setattr(leases, "LEASE_MS", 50)
     assert cache._leases.take(double.__cache_key__(2))
     cache._leases.forked()  # nothing renews the lease any more

@@ -147,8 +147,6 @@ def test_an_alias_counts_by_its_value(run):
     "value",
     [
         "functools.partial(pow, functools.Placeholder, 2)",
-        't"{[1]!r:>3} items"',
-        pytest.param("MISSING", marks=needs_3_15),
         pytest.param("frozendict(read=lambda: 1)", marks=needs_3_15),
     ],
 )
@@ -156,27 +154,9 @@ def test_processes_share_the_results_for_a_captured_value(run, value):
     source = f"""
         import functools
 
-        MISSING = sentinel("MISSING") if sys.version_info >= (3, 15) else None
         result = cache.memoize()(lambda value={value}: bool(value))()
     """
     assert [run(source), run(source)] == ["True 0", "True 1"]
-
-
-def test_the_values_in_a_captured_template_count(cache):
-    items = [1]
-    total = passing_on(cache, lambda template: sum(template.values[0]), t"{items}")
-    assert total() == 1
-    items.append(2)
-    assert total() == 3
-
-
-@needs_3_15
-def test_the_values_in_a_captured_frozendict_count(cache):
-    table = builtins.frozendict(items=[1], add=lambda items: sum(items))
-    total = passing_on(cache, lambda table: table["add"](table["items"]), table)
-    assert total() == 1
-    table["items"].append(2)
-    assert total() == 3
 
 
 @needs_3_15
@@ -193,15 +173,6 @@ def test_a_frozendict_is_a_key_a_value_and_a_result(cache):
 
 
 @needs_3_15
-def test_a_result_keeps_its_types_within_a_frozendict(cache):
-    class Note(msgspec.Struct):
-        number: float
-
-    make = cache.memoize()(lambda: builtins.frozendict(note=Note(1)))
-    assert [type(make()["note"].number) for _ in range(2)] == [int, int]
-
-
-@needs_3_15
 def test_sentinels_of_one_name_share_nothing(cache):
     first, second = builtins.sentinel("MISSING"), builtins.sentinel("MISSING")
 
@@ -211,31 +182,7 @@ def test_sentinels_of_one_name_share_nothing(cache):
     assert [passing_on(cache, read, value)() for value in (first, second)] == [True, False]
 
 
-@needs_3_15
-def test_a_lazy_import_in_a_captured_module_counts_by_its_value(run, tmp_path):
-    (tmp_path / "settings.py").write_text("lazy from rates import RATE")
-    source = """
-        import settings
-
-        result = cache.memoize()(lambda settings=settings: settings.RATE)()
-    """
-    results = []
-    for rate in (1, 2, 1):
-        (tmp_path / "rates.py").write_text(f"RATE = {rate}")
-        results.append(run(source))
-    assert results == ["1 0", "2 0", "1 1"]
-
-
-# -- bytecode
-def test_a_tally_may_use_the_constants_that_have_their_own_instruction(cache):
-    calls = [0]
-
-    @cache.memoize()
-    def count():
-        calls[-1] += 1
-
-    assert count() is count() is None
-    assert calls == [1]
+# -- code
 
 
 def test_the_line_of_a_class_in_a_function_does_not_count(run):

@@ -294,7 +294,7 @@ class Offer(msgspec.Struct):
 
 
 def through_columns(value):
-    return codec.encode_entry(value, 0, 0, b"", None, uses_columns=True)
+    return codec.encode_entry(value, 0, 0, b"", None)
 
 
 @pytest.mark.parametrize("make", [Row, Query, lambda item: Row([item], Query(item))])
@@ -332,15 +332,6 @@ def test_columns_that_do_not_fit_their_class_are_refused(damage):
     entry = through_columns([Row(number) for number in range(40)]).replace(*damage)
     with pytest.raises((objects.UnknownClass, codec.Malformed)):
         codec.decode_value(entry, None)
-
-
-def test_only_a_cache_whose_entries_may_be_missed_writes_columns(tmp_path, monkeypatch):
-    asked = []
-    monkeypatch.setattr(codec, "column_parts", asked.append)
-    for size_limit in (None, 1 << 20):
-        with nokv.Cache(tmp_path / str(size_limit), size_limit=size_limit) as cache:
-            cache["rows"] = [Row(number) for number in range(40)]
-        assert bool(asked) == bool(size_limit)
 
 
 def test_a_struct_that_does_not_fit_its_annotations_is_still_checked():
