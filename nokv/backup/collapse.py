@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-import nokv
 from nokv.backup.building import building
 from nokv.backup.bulk import FamilyRow, write_database
 from nokv.backup.transfer.bulk import StageProgress
 from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 from nokv.engine.directory.history import Branch, write_identity
 from nokv.engine.keyversions import write_origin
+from nokv.engine.opening import open_frozen
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
 
@@ -98,7 +98,7 @@ def _copy(
 def _read_back(directory: str, expected: ContentDigest, progress: StageProgress | None) -> None:
     """Raise Corruption unless the directory holds the expected values. Those that expire are not compared."""
     copied = ContentDigest()
-    with nokv.open(directory, read_only=True) as db:
+    with open_frozen(directory) as db:
         for _ in copied.add_directory(db, db.families(), ALL_EXPIRED_MS):
             if progress is not None:
                 progress("reading back", copied.bytes, expected.bytes)

@@ -32,6 +32,7 @@ from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.history import Identity, location_of, read_identity
 from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
 from nokv.engine.directory.privacy import is_private
+from nokv.engine.opening import open_frozen
 from nokv.engine.reader import Reader
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
@@ -120,7 +121,7 @@ def create_from_open_directory(
         created_ms = _now_ms()
         with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
             imported, revision, keys, cluster_id = import_member(workdir, folder)
-            with nokv.open(imported, read_only=True, mode=record.mode, block_cache_bytes=0) as db:
+            with open_frozen(imported, mode=record.mode, block_cache_bytes=0) as db:
                 _upload_rows(upload, db, db.families())
             upload.add(MODE_FILE, files.read_file(f"{imported}/{MODE_FILE}"))
         # Any member may be backed up, so the history is that of their cluster.
@@ -169,7 +170,7 @@ def upload_cluster(upload: Upload, cluster: ClusterReader) -> Created:
 def _has_unlogged_writes(db: nokv.DB) -> bool:
     """Return True if `db` has writes that a reader of its files would miss."""
     sequence = db.sequence
-    with nokv.open(db.path, read_only=True, files=db._files) as reader:
+    with open_frozen(db.path, files=db._files) as reader:
         return reader.sequence < sequence or has_holes(reader)
 
 
@@ -191,7 +192,7 @@ def has_holes(reader: nokv.DB) -> bool:
 
 def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
     """Store and commit a snapshot of the directory at `path`. Raise ModeError if it is no longer in `mode`."""
-    with nokv.open(path, read_only=True, mode=mode, files=files, block_cache_bytes=0) as reader:
+    with open_frozen(path, mode=mode, files=files, block_cache_bytes=0) as reader:
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
         return upload_snapshot(upload, reader, read_identity(files, path, reader.sequence), _now_ms())

@@ -13,6 +13,7 @@ import nokv
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import collapse_command, read_mode
+from nokv.engine.opening import open_frozen
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 
@@ -32,7 +33,7 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
     try:
         if write:
             return nokv.open(workdir, create=is_new, shared=join and is_shared(workdir))
-        return nokv.open(workdir, create=False, read_only=True, mode=mode)
+        return open_frozen(workdir, create=False, mode=mode)
     except Locked as error:
         if mode != "cluster":
             raise

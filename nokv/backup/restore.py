@@ -35,6 +35,7 @@ from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, new_database_id, read_manifest
+from nokv.engine.opening import open_frozen
 from nokv.engine.server_api import compact_reporting, has_key_versions, verify_reporting
 from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.sst.writing import WrittenTable
@@ -255,7 +256,7 @@ def restore_point(
         write_origin(files, target, time.time_ns() // 1000)
 
         # 3. Check all its tables, before it gets its final name.
-        with nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db:
+        with open_frozen(target, mode=read_mode(target, files).mode) as db:
             if damaged := verify_reporting(db, partial(stages, "checking")).damaged:
                 raise damaged[0]
             start = backup.sequence + bump_revision if backup.source == "etcd" else db.sequence
@@ -298,7 +299,7 @@ def _merge_runs(
 
 def _forget_seed(target: str) -> None:
     """Remove the records of a store, which release 0.3.0 copied from a directory that was promoted but not served."""
-    with nokv.open(target, read_only=True) as db:
+    with open_frozen(target) as db:
         if "local" not in db.families() or not list(db.family("local").scan(prefix=b"region/\0", limit=1)):
             return
     from nokv.cluster.mvcc import (

@@ -28,6 +28,7 @@ from nokv.engine.directory.history import location_of, read_identity
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.directory.privacy import is_private
 from nokv.engine.manifest.log import CURRENT
+from nokv.engine.opening import open_frozen
 from nokv.engine.reader import LiveManifest
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import table_name
@@ -169,7 +170,7 @@ class DirectoryTail:
         if record.mode != STANDALONE:
             hint = "go on with its cluster, and the same --source: nokv backup follow REPOSITORY --db HOST:PORT"
             raise ModeError(f"{self._path} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
-        snapshot = nokv.open(self._path, read_only=True, block_cache_bytes=0)
+        snapshot = open_frozen(self._path, block_cache_bytes=0)
         if has_holes(snapshot):
             snapshot.close()
             # The hole in the log outlasts the program that has left it, until the next flush.

@@ -18,6 +18,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -25,18 +26,28 @@ import nokv
 from nokv._ext.base.scopes import Outside
 from nokv.cache.codec import Malformed
 from nokv.cache.diskcache_files import require_no_entries
-from nokv.cache.keyspace import database_of
+from nokv.cache.keyspace import FamilyKeys, database_of
 from nokv.cache.layout import Label, generation_path, generations, survey
-from nokv.cache.settings import Settings, cull_limit_of, limit_of
+from nokv.cache.placement import FAMILY, find_keyspace
+from nokv.cache.settings import Settings, cull_limit_of, encode_settings, limit_of
 from nokv.cache.space import DiskSpace
 from nokv.cache.store import ATTEMPTS_MAX, NAMESPACE_DEFAULT, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import QUANTA_PER_LIMIT, Sweeper, engine_options
 from nokv.engine import cache_api
 from nokv.engine.copies import forget
+from nokv.engine.directory.cache_only import record_cache_only
 from nokv.engine.directory.checks import typed_os_errors
-from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, refuse_inside_cluster
+from nokv.engine.directory.contents import (
+    SHARED_DIRECTORY,
+    SHARED_FILES,
+    WAL_DIRECTORY,
+    find_other_store,
+    holds_database,
+    refuse_inside_cluster,
+)
 from nokv.engine.directory.lock_owner import has_shared_lock
 from nokv.engine.manifest.log import CURRENT
+from nokv.engine.opening import FOR_CACHE
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
 from nokv.errors import (
@@ -48,6 +59,7 @@ from nokv.errors import (
     Locked,
     NoKVError,
     NotFound,
+    PreconditionFailed,
     ReadOnly,
     Unavailable,
 )
@@ -149,15 +161,14 @@ class DirectoryStore(Store):
         if not self._loaded:  # The engine's options depend on the size limit, so take it from the label for now.
             self.settings |= Label(self.location).limits.get(self.namespace, {}) | self.pending
             self.size_limit = limit_of(self.settings)
-        options = engine_options(self.size_limit) | self.options
+        options: dict[str, Any] = engine_options(self.size_limit) | self.options | {FOR_CACHE: True}
         if self._generation:  # only healing.py creates a later generation
             options["create"] = False
         elif not os.path.lexists(f"{path}/{CURRENT}"):  # There is no database yet.
             self._check_hides_nothing()
-            if not self.read_only and options.get("create", True) and not os.path.lexists(path):
-                with typed_os_errors(path):
-                    refuse_inside_cluster(OsFiles(), path)
-                    OsFiles().makedirs(path, FOLDER_MODE)
+            if not self.read_only and options.get("create", True):
+                self._prepare_folder(path, has_families=bool(options.get("families")))
+                options["families"] = options.get("families") or (FAMILY,)
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:
             self._options_size_limit = self.size_limit
@@ -176,15 +187,74 @@ class DirectoryStore(Store):
         self.db = keyspace
         return True
 
+    @staticmethod
+    def _prepare_folder(path: str, *, has_families: bool) -> None:
+        """Create the folder of a new database, and record that it is the cache's."""
+        if not os.path.lexists(path):
+            with typed_os_errors(path):
+                refuse_inside_cluster(OsFiles(), path)
+                OsFiles().makedirs(path, FOLDER_MODE)
+        # Files of the engine without CURRENT are what is left of a database, and another writer's may be among them.
+        if not has_families and _has_no_database(path):
+            record_cache_only(path, partial(_has_no_database, path))
+
     def _check_hides_nothing(self) -> None:
         """Raise NotImported if this cache takes the place of one that diskcache has written."""
         if self.namespace == NAMESPACE_DEFAULT and not (self._is_importing or self.settings.get("imported")):
             require_no_entries(self.location)
 
-    def _holds_only_caches(self, db: Any) -> bool:
-        _, has_other_data = survey(db)
-        return not has_other_data
+    # -- caches of earlier releases (conversion.py) -------------------------------------------------------------------
+    def locate(self, db: Any) -> Any:
+        """Also move a cache out of the plain family. While other processes use it there, this one does so too."""
+        keyspace = super().locate(db)
+        if keyspace is not db or self.read_only:
+            return keyspace
+        from nokv.cache.conversion import move_marked
 
+        is_in_use = partial(cache_api.others_use_plain_cache, db)
+        with typed_os_errors(self.location), Outside():
+            # If another process keeps the log reserved, or the disk is full, a later open moves it.
+            with contextlib.suppress(Busy, ReadOnly):
+                if not is_in_use():
+                    with cache_api.reserved(db):
+                        move_marked(db, self.prefix, self.key_bytes_max, is_in_use)
+            if find_keyspace(db, self.prefix) is db:
+                cache_api.mark_plain_cache(db)
+            else:
+                self._record_if_cache_only(db)
+        return super().locate(db)  # after the mark, because a move may have ended just before it
+
+    def _copy_unmarked(self, db: Any) -> None:
+        from nokv.cache.conversion import copy_unmarked, is_unmarked_cache
+
+        # Such a process would go on in the old place, and neither would see the other's writes.
+        if is_unmarked_cache(db, self.prefix) and cache_api.has_earlier_members(db):
+            raise PreconditionFailed(
+                f"the cache {self.location} has the layout of release 0.4.0, and a process of 0.10.0 has it open",
+                hint="stop those processes once; the next open converts the cache, and they can then use it too",
+            )
+        with cache_api.reserved(db):
+            copy_unmarked(db, self.prefix, encode_settings(self.settings), is_only_writer=True)
+
+    def _convert_unmarked(self, db: Any) -> None:
+        is_new = not self.read_only and find_keyspace(db, self.prefix) is None
+        super()._convert_unmarked(db)
+        if is_new:
+            self._record_if_cache_only(db)
+
+    def _record_if_cache_only(self, db: Any) -> None:
+        """Make the record that earlier releases did not keep, if the database shows that it is true."""
+
+        def is_true() -> bool:
+            return cache_api.is_alone(db) and not survey(db)[1]
+
+        if is_true():
+            record_cache_only(db.path, is_true)
+
+    def _may_move(self) -> bool:
+        return True
+
+    # -- settings -----------------------------------------------------------------------------------------------------
     def load_settings(self, db: Any, changes: Settings | None = None) -> None:
         before = self.settings
         super().load_settings(db, changes)
@@ -342,8 +412,9 @@ class DirectoryStore(Store):
         if not self._is_current(db):
             hint = "restore it from a backup" if self.size_limit is None else ""
             raise Corruption("files were removed while the cache was open", path=self.location, hint=hint)
-        if self.read_only:
-            db.refresh()
+        if not self.read_only and not isinstance(db, FamilyKeys):  # The child of a fork has no mark yet.
+            with typed_os_errors(self.location):
+                cache_api.mark_plain_cache(db)
         if not self.is_reserved():
             self._exchange(db)
 
@@ -491,6 +562,16 @@ class DirectoryStore(Store):
     def forked(self) -> None:
         super().forked()
         self._transactions = set()
+        self.due = 0.0
+
+
+def _has_no_database(path: str) -> bool:
+    """Return True if `path` is a folder that has neither a file of a database nor another store."""
+    files = OsFiles()
+    with contextlib.suppress(OSError):  # the open reports it
+        is_used = any(os.path.lexists(f"{path}/{name}") for name in (CURRENT, WAL_DIRECTORY))
+        return not is_used and not holds_database(files, path) and find_other_store(files, path) is None
+    return False
 
 
 def _sync_written(db: Any) -> None:

@@ -6,9 +6,12 @@ Other processes may have the database open, and may be idle for days. It is ther
     2. retire the database: every call of every process fails from now on, and makes it look for the next generation
     3. link and copy its files into a new folder, repair that, and delete the keys that might show an older value
     4. rename the folder, which makes it the current generation
-    5. remove the old files
+    5. remove the old files, if it is recorded that only caches have written them (engine/directory/cache_only.py)
 
 A crash at any point leaves the old generation, which the next process replaces, or the new one.
+
+A database is not replaced if it shows a program's data. Damage can also hide such data, which is why step 5 needs the
+record. Without it, the files stay, and the program gets the same error and the same repair as without a cache.
 
 A *generation* is one database of a cache's directory, and the *label* is a file with a copy of the caches' size limits
 (layout.py). The *control page* is the shared memory of the processes that have the database open.
@@ -28,12 +31,15 @@ from nokv._ext.shared.controlpage import Descriptor
 from nokv.api.arguments import successor
 from nokv.cache.keyspace import MARK
 from nokv.cache.layout import Label, generation_path, generations, is_entry, survey
+from nokv.cache.placement import FAMILY
 from nokv.cache.settings import limit_of
 from nokv.engine.compaction.values import value_number
+from nokv.engine.directory.cache_only import is_cache_only, record_cache_only
 from nokv.engine.directory.checks import typed_os_errors
-from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.contents import WAL_DIRECTORY, is_own
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT, manifest_number
+from nokv.engine.opening import open_frozen
 from nokv.engine.shared.folder import Folder, retire, try_lock
 from nokv.engine.shared.log import check_end
 from nokv.engine.sst.table import table_number
@@ -42,7 +48,7 @@ from nokv.engine.tools.repair import LostRange, RepairReport
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import OsFiles
 from nokv.env.whole import write_synced
-from nokv.errors import Busy, Corruption, NoKVError
+from nokv.errors import Busy, Corruption, NoKVError, NotFound
 
 __all__ = ["replace_generation"]
 
@@ -72,21 +78,40 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
                 kept = _delete_doubtful(old, copy, report)
             if not kept:
                 _make_folder(copy, location, files)
-                nokv.open(copy, durability="sync", single_machine=True).close()
+                nokv.open(copy, durability="sync", single_machine=True, families=[FAMILY]).close()
 
             # Make it the current generation.
             label.save()
+            record_cache_only(copy, lambda: True)
             files.rename(copy, new)
             files.sync_dir(location)
 
             # Generation 0 is the user's directory. Files that an earlier replacement has left there stay.
-            if number == 0 and not label.foreign_top:
-                _remove(location, files, ours=False)
+            if number == 0:
+                _remove_top(location, files, report)
             for earlier in generations(location):
-                if 0 < earlier <= number:
-                    _remove(generation_path(location, earlier), files, ours=True)
+                if 0 < earlier <= number and is_cache_only(path := generation_path(location, earlier)):
+                    _remove(path, files, ours=True)
             label.save()  # it has gone with the files of generation 0
-    return "it keeps the entries that are intact" if kept else "it is empty now"
+    outcome = "it keeps the entries that are intact" if kept else "it is empty now"
+    if os.path.exists(f"{old}/{WAL_DIRECTORY}"):
+        outcome += f", and files stay in {old}, because they may hold other data"
+    return outcome
+
+
+def _remove_top(location: str, files: OsFiles, report: RepairReport | None) -> None:
+    """Remove generation 0, as far as it is certain that it holds nothing but caches."""
+    if report is None or not is_cache_only(location):
+        return
+    if not report.lost_elsewhere:
+        _remove(location, files, ours=False)
+        return
+    # A program of release 0.10.0 does not remove the record, and the damage may hide its writes in the log. So only the
+    # tables go, whose keys were seen. The log and the manifest stay, and make an open fail until a repair.
+    with contextlib.suppress(OSError):  # what stays only takes space
+        for name in _data_files(location):
+            if is_own(files, f"{location}/{name}"):
+                files.remove(f"{location}/{name}")
 
 
 @contextlib.contextmanager
@@ -161,34 +186,35 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
     """Delete the entries of the copy that might show an older value. Return False if any entry might.
 
     If the damaged database can still be opened, it confirms each entry that it can read."""
-    doubtful = [(lost.start, lost.end) for lost in report.lost_ranges if lost.stale]
-    if report.lost_elsewhere:  # The keys of that loss are unknown, so all are doubtful.
-        doubtful = [(b"", None)]
-    if not doubtful:
+    doubtful = [(lost.family, lost.start, lost.end) for lost in report.lost_ranges if lost.stale]
+    if not doubtful and not report.lost_elsewhere:
         return True
     try:
         with contextlib.ExitStack() as stack:
             try:
-                damaged = stack.enter_context(nokv.open(old, read_only=True))
+                damaged = stack.enter_context(open_frozen(old))
             except NoKVError:
                 if report.lost_elsewhere:
                     return False
                 damaged = None
             repaired = stack.enter_context(nokv.open(copy, single_machine=True))
-            for start, end in doubtful:
-                for key, value in repaired.scan(start, end):
-                    if is_entry(key) and not _confirms(damaged, key, value):
-                        repaired.delete(key)
+            if report.lost_elsewhere:  # The keys of that loss are unknown, so all are doubtful.
+                doubtful = [(name, b"", None) for name in repaired.families()]
+            for name, start, end in doubtful:
+                family = repaired.family(name)
+                for key, value in family.scan(start, end):
+                    if is_entry(key) and not _confirms(damaged, name, key, value):
+                        family.delete(key)
     except NoKVError:  # the copy has been damaged too
         return False
     return True
 
 
-def _confirms(damaged: nokv.DB | None, key: bytes, value: bytes) -> bool:
+def _confirms(damaged: nokv.DB | None, family: str, key: bytes, value: bytes) -> bool:
     """Return True if the damaged database can read `key`, and has this value for it."""
     try:
-        return damaged is not None and damaged.get(key) == value
-    except Corruption:
+        return damaged is not None and damaged.family(family).get(key) == value
+    except Corruption, NotFound:
         return False
 
 
@@ -222,7 +248,7 @@ def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: 
     """Return False if the repaired copy holds anything but caches that evict, or if nothing says what the old database
     holds. Otherwise add its caches to the label."""
     try:
-        with nokv.open(copy, read_only=True) as db:
+        with open_frozen(copy) as db:
             caches, other_data = survey(db)
     except NoKVError:
         caches, other_data = {}, False
@@ -238,10 +264,8 @@ def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: 
         return False
 
     # Nothing says that the user's directory ever was a cache. Tables without any cache may be a program's database.
-    if not label.limits and not known and old == label.location:
-        if not caches and _data_files(old):
-            return False
-        label.foreign_top = True
+    if not label.limits and not caches and old == label.location and _data_files(old):
+        return False
     for name, settings in known.items():
         label.note(name, settings)
     return True

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-__all__ = ["MARK", "Adapter", "FamilyKeys", "database_of", "key_prefix"]
+__all__ = ["MARK", "FamilyKeys", "database_of", "key_prefix"]
 
 
 MARK = b"\xffcache\xc1\x02"  # it is not UTF-8, and its last byte is the version of the layout
@@ -21,47 +21,37 @@ def key_prefix(namespace: str) -> bytes:
     return MARK + f"{namespace}/".encode()
 
 
-class Adapter:
-    """Stands for `handle`, which is a database or a transaction. A subclass replaces the methods in KEY_METHODS."""
-
-    key_bytes_added = 0  # how much longer a key is in the database
-
-    def __init__(self, handle: Any) -> None:
-        self.handle = handle
-
-    def within(self, txn: Any) -> Adapter:
-        """Return the same keys as a transaction sees them."""
-        raise NotImplementedError
-
-    def run[T](self, operation: Callable[[Any], T], **options: Any) -> T:
-        answer: T = self.handle.run(lambda txn: operation(self.within(txn)), **options)
-        return answer
-
-    def transaction(self, **options: Any) -> Adapter:
-        return self.within(self.handle.transaction(**options))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.handle, name)
-
-
-class FamilyKeys(Adapter):
-    """The keys of a cache in the family of the caches."""
+class FamilyKeys:
+    """Stands for `handle`, which is a database or a transaction. The methods in KEY_METHODS work on `family`."""
 
     key_bytes_added = 16  # a cluster puts the id of the family before each key
 
     def __init__(self, handle: Any, family: Any) -> None:
-        super().__init__(handle)
+        self.handle = handle
         self._family = family
         # A transaction takes the family as an argument. For a database, the family object has the methods.
         is_transaction = hasattr(handle, "commit")
         for name in KEY_METHODS:
             method = partial(getattr(handle, name), family=family) if is_transaction else getattr(family, name)
             setattr(self, name, method)
+        if hasattr(handle, "_get_in"):  # In a shared directory, this saves each hit a call of Python code.
+            self.get = partial(handle._get_in, family)
 
-    def within(self, txn: Any) -> Adapter:
+    def within(self, txn: Any) -> FamilyKeys:
+        """Return the same keys as a transaction sees them."""
         return FamilyKeys(txn, self._family)
+
+    def run[T](self, operation: Callable[[Any], T], **options: Any) -> T:
+        answer: T = self.handle.run(lambda txn: operation(self.within(txn)), **options)
+        return answer
+
+    def transaction(self, **options: Any) -> FamilyKeys:
+        return self.within(self.handle.transaction(**options))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.handle, name)
 
 
 def database_of(keyspace: Any) -> Any:
     """Return the whole database of which `keyspace` is a part."""
-    return keyspace.handle if isinstance(keyspace, Adapter) else keyspace
+    return keyspace.handle if isinstance(keyspace, FamilyKeys) else keyspace

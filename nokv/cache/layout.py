@@ -19,14 +19,13 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.api.arguments import successor
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.keyspace import MARK
+from nokv.cache.placement import FAMILY
 from nokv.cache.settings import Settings, decode_settings, limit_of
 from nokv.cache.sweeper import stored_access_time
 from nokv.engine import cache_api
 from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles
-
-__all__ = ["Label", "generation_path", "generations", "is_entry", "marked_prefixes", "survey"]
 
 GENERATION = "nokv-generation-"
 LABEL_BYTES_MAX = 1 << 20
@@ -60,7 +59,6 @@ class Label:
         self._path = f"{location}/{CACHE_LABEL}"
         self.limits: dict[str, Settings] = {}  # by namespace
         self.other_data = False  # the database holds more than these caches
-        self.foreign_top = False  # the files of generation 0 may be something else than a cache
         self._saved = b""  # the content of the file when it was read
         fill_standard_descriptors()
         with contextlib.suppress(OSError), open(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
@@ -73,13 +71,13 @@ class Label:
         head, body = data[:head_bytes], data[head_bytes:]
         if head == CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
             with contextlib.suppress(Malformed, ValueError, TypeError, AttributeError, OverflowError):
-                limits, other_data, foreign_top = decode_value(body, serializer=None)
+                limits, other_data, _ = decode_value(body, serializer=None)
                 for settings in limits.values():
                     limit_of(settings)  # raises if they are malformed
-                self.limits, self.other_data, self.foreign_top = limits, bool(other_data), bool(foreign_top)
+                self.limits, self.other_data = limits, bool(other_data)
 
     def encode(self) -> bytes:
-        fields = [self.limits, self.other_data, self.foreign_top]
+        fields = [self.limits, self.other_data, True]  # The last one keeps release 0.10.0 from removing generation 0.
         body = encode_entry(fields, access_time=0, expires_ms=0, tag=b"", serializer=None)
         return CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little") + body
 
@@ -118,22 +116,45 @@ def is_entry(key: bytes) -> bool:
 def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
     """Return the caches in a database, and whether it holds anything else. A cache of release 0.3.0 has no settings. It
     gets the defaults if it has been swept, which shows that it has a size limit, and None otherwise."""
-    prefixes, other_keys = _unmarked_prefixes(db)
-    prefixes += marked_prefixes(db)
+    unmarked, other_keys = _unmarked_prefixes(db)
+    keyspaces, other_families = marked_keyspaces(db)
+    places = [(db, prefix) for prefix in unmarked]
+    places += [(keyspace, prefix) for keyspace in keyspaces for prefix in marked_prefixes(keyspace)]
     caches: dict[str, Settings | None] = {}
-    for prefix in prefixes:
+    for keyspace, prefix in places:
         # The row "c" has a cache's settings, and "s" the state of its eviction.
-        settings = decode_settings(db.get(prefix + b"c"))
-        if settings is None and stored_access_time(db.get(prefix + b"s")) is not None:
+        settings = decode_settings(keyspace.get(prefix + b"c"))
+        if settings is None and stored_access_time(keyspace.get(prefix + b"s")) is not None:
             settings = {}
-        namespace = prefix.removeprefix(MARK).removesuffix(b"/")
-        caches[namespace.decode(errors="replace")] = settings
-    # A family with an id other than 0, which is that of the plain one, counts as other data.
-    return caches, other_keys or cache_api.has_families(db)
+        namespace = prefix.removeprefix(MARK).removesuffix(b"/").decode(errors="replace")
+        if caches.get(namespace) is None:  # An interrupted conversion leaves rows in two places.
+            caches[namespace] = settings
+    return caches, other_keys or other_families
+
+
+def marked_keyspaces(db: Any) -> tuple[list[Any], bool]:
+    """Return the plain family and that of the caches, and whether a named family is or holds anything else.
+
+    The content decides, because a repair gives a family another name if the manifest is lost."""
+    keyspaces, has_others = [db], False
+    for name in cache_api.family_names(db):
+        family = db.family(name)
+        if holds_only_marked(family) and (name == FAMILY or list(family.scan(values=False, limit=1))):
+            keyspaces.append(family)
+        else:
+            has_others = True
+    return keyspaces, has_others
+
+
+def holds_only_marked(keyspace: Any) -> bool:
+    """Return True if all keys of a family begin with the mark of the caches."""
+    before = keyspace.scan(None, MARK, values=False, limit=1)
+    after = keyspace.scan(successor(MARK), values=False, limit=1)
+    return next(before, None) is None and next(after, None) is None
 
 
 def marked_prefixes(db: Any) -> list[bytes]:
-    """Return the key prefixes of the caches in the plain family, except for those in the layout of release 0.4.0."""
+    """Return the key prefixes of the caches in a family, except for those in the layout of release 0.4.0."""
     prefixes: list[bytes] = []
     start, end = MARK, successor(MARK)
     while keys := list(db.scan(start, end, values=False, limit=1)):
@@ -150,7 +171,7 @@ def _unmarked_prefixes(db: Any) -> tuple[list[bytes], bool]:
     rows = chain(db.scan(None, MARK), db.scan(successor(MARK)))
     if (first := next(rows, None)) is None:
         return [], False
-    from nokv.cache.earlier import is_cache_row
+    from nokv.cache.conversion import is_cache_row
 
     prefixes: list[bytes] = []
     for key, value in chain([first], rows):

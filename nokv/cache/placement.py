@@ -1,8 +1,8 @@
 """Finds the part of a database in which a cache keeps its keys, or gives a new cache one.
 
-In a cluster, and in a directory with other data, a new cache goes into a family, so that the program's scans do not
-meet it. A directory that holds only caches uses its plain family, which is faster there. A cache of an earlier release
-stays where it is. The key with the settings records the choice.
+A cache lives in the family of the caches, so that the program's scans do not meet it. Only a server without families
+keeps it among the plain keys. The key with the settings shows that a cache exists. conversion.py moves the caches that
+earlier releases have left in the plain family.
 
 See docs/internals/formats/cache.md.
 
@@ -10,76 +10,61 @@ A cache's `prefix` begins all its keys. It consists of the *mark* (keyspace.py),
 of a cache, or its *keyspace*, is an object with the methods of a database that reaches them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
 from nokv.cache.keyspace import MARK, FamilyKeys
 from nokv.errors import NotSupported
 
-__all__ = ["FAMILY", "find_keyspace", "make_keyspace"]
-
 FAMILY = "nokv.cache"
 SETTINGS, SWEEP_STATE = b"c", b"s"  # two rows of a cache, after its prefix
 
 
-def find_keyspace(db: Any, prefix: bytes, txn: Any = None) -> Any:
-    """Return the keys of an existing cache, or None. With `txn`, that transaction does the reading."""
-    reader = db if txn is None else txn
-    if reader.get(prefix + SETTINGS) is not None:  # it is in the plain family
+def find_keyspace(db: Any, prefix: bytes) -> Any:
+    """Return the keys of an existing cache, or None."""
+    # The plain family is read first, so that a cache which is just moving from there is found in one of the two.
+    is_plain = db.get(prefix + SETTINGS) is not None
+    keyspace = new_keyspace(db, create=False)
+    if keyspace is not None and keyspace.get(prefix + SETTINGS) is not None:
+        return keyspace
+    return db if is_plain else None
+
+
+def new_keyspace(db: Any, *, create: bool) -> Any:
+    """Return the keys in the family of the caches, or None if it is missing. A server without families gives `db`."""
+    try:
+        return FamilyKeys(db, db.family(FAMILY, create=create)) if create or FAMILY in db.families() else None
+    except NotSupported:
         return db
-    family = _family(db, create=False)
-    if family is not None and FamilyKeys(reader, family).get(prefix + SETTINGS) is not None:
-        return FamilyKeys(db, family)
-
-    # An earlier release has written its keys without the mark. Such rows may also be the program's, which EarlierKeys
-    # tells by their content. Its module is imported only if there are any.
-    unmarked = prefix.removeprefix(MARK)
-    if any(reader.get_many([unmarked + SETTINGS, unmarked + SWEEP_STATE])):
-        from nokv.cache.earlier import EarlierKeys
-
-        if any(EarlierKeys(reader, prefix).get_many([prefix + SETTINGS, prefix + SWEEP_STATE])):
-            return EarlierKeys(db, prefix)
-    return None
 
 
-def make_keyspace(db: Any, prefix: bytes, settings: bytes, *, holds_only_caches: bool) -> Any:
-    """Create a cache with these encoded settings, unless another process does that first. Return its keys.
+def unless_created(db: Any, keyspace: Any, prefix: bytes, write: Callable[[Any, Any], None]) -> bool:
+    """Call `write(transaction, its view of keyspace)` and commit. Return False instead if the cache exists there."""
 
-    It goes into the plain family if the database `holds_only_caches`, or has no families."""
-    family = None if holds_only_caches else _family(db, create=True)
-    keyspace = db if family is None else FamilyKeys(db, family)
+    def operation(txn: Any) -> bool:
+        target = txn if keyspace is db else keyspace.within(txn)
+        if target.get(prefix + SETTINGS) is not None:
+            return False
+        write(txn, target)
+        return True
 
-    def unless_created(write: Callable[[Any], None]) -> Any:
-        """Call `write` in a transaction of the new keyspace. If the cache exists, return its keys instead."""
+    return bool(db.run(operation))
 
-        def operation(txn: Any) -> Any:
-            if (found := find_keyspace(db, prefix, txn)) is not None:
-                return found
-            if family is None:
-                write(txn)
-            else:
-                txn.delete(prefix + SETTINGS)  # this conflicts with a process that has chosen the plain family
-                write(FamilyKeys(txn, family))
-            return None
 
-        return db.run(operation)
+def make_keyspace(db: Any, prefix: bytes, settings: bytes) -> Any:
+    """Create a cache with these encoded settings, unless another process does that first. Return its keys."""
+    keyspace = new_keyspace(db, create=True)
 
-    # Copy any entries of an earlier release first. The settings come last, because they make the cache exist.
-    if list(db.scan(prefix=prefix.removeprefix(MARK), values=False, limit=1)):
-        from nokv.cache.earlier import copying_steps
+    def create(txn: Any, target: Any) -> None:
+        if txn.get(prefix + SETTINGS) is None:  # Release 0.10.0 may just have created it in the plain family.
+            txn.delete(prefix + SETTINGS)  # This conflicts with a process that is about to.
+            target.put(prefix + SETTINGS, settings)
 
-        for copy in copying_steps(db, prefix):
-            if (found := unless_created(copy)) is not None:
-                return found
-    found = unless_created(lambda txn: txn.put(prefix + SETTINGS, settings))
+    unless_created(db, keyspace, prefix, create)
+    found = find_keyspace(db, prefix)
     return keyspace if found is None else found
 
 
-def _family(db: Any, *, create: bool) -> Any:
-    """Return the family of the caches. Return None if it is missing, or if the server has no families, as etcd."""
-    try:
-        return db.family(FAMILY, create=create) if create or FAMILY in db.families() else None
-    except NotSupported:
-        return None
+def has_unmarked_keys(db: Any, prefix: bytes) -> bool:
+    """Return True if there are keys where releases 0.3.0 and 0.4.0 kept this cache. They may be the program's."""
+    return bool(list(db.scan(prefix=prefix.removeprefix(MARK), values=False, limit=1)))

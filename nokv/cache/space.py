@@ -22,9 +22,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from nokv._ext.shared.controlpage import ControlPage
-from nokv.api.arguments import successor
-from nokv.cache.keyspace import MARK, Adapter, FamilyKeys, database_of
-from nokv.cache.layout import marked_prefixes
+from nokv.cache.keyspace import database_of
+from nokv.cache.layout import holds_only_marked, marked_keyspaces, marked_prefixes
 from nokv.cache.settings import decode_settings, limit_of
 from nokv.cache.sweeper import QUANTA_PER_LIMIT, Sweeper, stored_size
 from nokv.engine import cache_api
@@ -145,23 +144,19 @@ class DiskSpace:
         A namespace that is far from its own limit gets room for its entries and as much garbage. The log may have been
         sized for that limit, so the namespaces also get the part of it that this cache does not explain."""
         whole = database_of(db)
-        # Any named family, and any key that is no cache's, counts as data without a limit.
-        if isinstance(db, FamilyKeys) or cache_api.has_families(whole):
-            return None
-        if isinstance(db, Adapter):  # a cache in the layout of release 0.4.0
-            return 0 if _holds_only(whole, self._prefix.removeprefix(MARK)) else None
-        if not _holds_only(whole, MARK):
+        keyspaces, has_other_families = marked_keyspaces(whole)
+        if has_other_families or not holds_only_marked(whole):
             return None
 
         # Add up the other caches. The row "c" has a cache's settings, and "s" the state of its sweeper.
         limits = room = 0
-        for prefix in marked_prefixes(whole):
-            if prefix != self._prefix:
-                settings = decode_settings(whole.get(prefix + b"c"))
+        for keyspace in keyspaces:
+            for prefix in set(marked_prefixes(keyspace)) - {self._prefix}:
+                settings = decode_settings(keyspace.get(prefix + b"c"))
                 if settings is None or (other_limit := limit_of(settings)) is None:
                     return None
                 limits += other_limit
-                room += min(other_limit, 2 * stored_size(whole.get(prefix + b"s"), other_limit))
+                room += min(other_limit, 2 * stored_size(keyspace.get(prefix + b"s"), other_limit))
         if room < limits:
             room += max(_log_bytes(db) - limit // 4, 0)
         return min(room, limits)
@@ -199,13 +194,6 @@ def _lock(descriptor: int, page: ControlPage, timeout_s: float) -> bool:
         # A changed manifest shows that work goes on, so the time begins again.
         waited_s = waited_s + TURN_PAUSE_S if manifest == page[Word.MANIFEST] else 0.0
         manifest = page[Word.MANIFEST]
-
-
-def _holds_only(db: Any, prefix: bytes) -> bool:
-    """Return True if all keys of the plain family begin with `prefix`."""
-    before = db.scan(None, prefix, values=False, limit=1)
-    after = db.scan(successor(prefix), values=False, limit=1)
-    return next(before, None) is None and next(after, None) is None
 
 
 def _log_bytes(db: Any) -> int:

@@ -24,7 +24,7 @@ import nokv
 from nokv._ext.base.scopes import Outside
 from nokv._ext.shared.cacheget import StoreCore
 from nokv.cache.keyspace import FamilyKeys, database_of, key_prefix
-from nokv.cache.placement import find_keyspace, make_keyspace
+from nokv.cache.placement import SETTINGS, find_keyspace, has_unmarked_keys, make_keyspace
 from nokv.cache.settings import (
     SIZE_LIMIT_DEFAULT,
     SIZE_LIMIT_MIN,
@@ -37,7 +37,16 @@ from nokv.cache.settings import (
 from nokv.cache.sweeper import Sweeper
 from nokv.env.exit import after_atexit
 from nokv.env.locks import interrupt_safe
-from nokv.errors import Closed, Indeterminate, NoKVError, NotFound, ReadOnly, Unavailable, UsageError
+from nokv.errors import (
+    Closed,
+    Indeterminate,
+    NoKVError,
+    NotFound,
+    PreconditionFailed,
+    ReadOnly,
+    Unavailable,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from nokv.api import Store as Database
@@ -115,18 +124,34 @@ class Store(StoreCore):
 
     def locate(self, db: Any) -> Any:
         """Return the part of a database that holds this cache's keys. Create the cache if it does not exist."""
-        if (keyspace := find_keyspace(db, self.prefix)) is not None:
-            return keyspace
-        if not self.read_only:
-            settings = encode_settings(self.settings)
-            with Outside():
-                return make_keyspace(db, self.prefix, settings, holds_only_caches=self._holds_only_caches(db))
-        from nokv.cache.earlier import EarlierKeys
+        with Outside():
+            if has_unmarked_keys(db, self.prefix):
+                self._convert_unmarked(db)
+            if (keyspace := find_keyspace(db, self.prefix)) is not None:
+                return keyspace
+            # A reader has misses among the plain keys, until `_exchange` finds that a writer has created the cache.
+            return db if self.read_only else make_keyspace(db, self.prefix, encode_settings(self.settings))
 
-        return EarlierKeys(db, self.prefix)  # a cache of release 0.3.0 has no settings
+    def _convert_unmarked(self, db: Any) -> None:
+        """Convert the cache that release 0.3.0 or 0.4.0 may have left, or finish an interrupted conversion."""
+        from nokv.cache import conversion
 
-    def _holds_only_caches(self, db: Any) -> bool:
-        return False
+        is_converted = find_keyspace(db, self.prefix) is not None
+        if self.read_only:
+            settings = decode_settings(conversion.unmarked_settings(db, self.prefix))
+            if not is_converted and settings is not None and limit_of(settings) is None:  # It must have no misses.
+                message = f"the cache {self.location} has the layout of release 0.4.0"
+                raise PreconditionFailed(message, hint="open it once without read_only, which converts it")
+            return
+        if not is_converted:
+            self._copy_unmarked(db)
+        if conversion.is_unmarked_cache(db, self.prefix):
+            conversion.delete_unmarked(db, self.prefix)
+
+    def _copy_unmarked(self, db: Any) -> None:
+        from nokv.cache.conversion import copy_unmarked
+
+        copy_unmarked(db, self.prefix, encode_settings(self.settings), is_only_writer=False)
 
     def _relocate(self, db: Any) -> None:
         """Look for the cache's keys again, unless another thread has replaced `db` meanwhile."""
@@ -264,7 +289,9 @@ class Store(StoreCore):
 
     def _exchange(self, db: Database) -> None:
         """Do the work of `attend`, without its handling of errors."""
-        if self.read_only and self._loaded and self._stored is None:  # a writer may have created the cache meanwhile
+        # Another process may have created or converted the cache meanwhile.
+        may_move = self._loaded and not isinstance(db, FamilyKeys) and self._may_move()
+        if may_move and db.get(self.prefix + SETTINGS) is None:
             self._relocate(db)
             db = self.db
         read, self.read = self.read, set()
@@ -274,6 +301,10 @@ class Store(StoreCore):
             self.load_settings(db)
         if (read or must_refresh) and (sweeper := self.sweeper) is not None:
             sweeper.note(db, read)
+
+    def _may_move(self) -> bool:
+        """Return True if a cache that this process has found among the plain keys can appear in the family."""
+        return self.read_only and self._stored is None
 
     def wrote(self, size: int) -> None:
         """Count a write of `size` bytes. Once enough have accumulated, record them and evict as much."""

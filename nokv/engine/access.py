@@ -1,5 +1,6 @@
 """The locks of an open directory, and the checks of whether the current thread may change it.
 
+    following    held by the one thread that makes a read-only database catch up before a read
     write        held to replace the memtable, rotate the log, or append to a log that is not mapped
     flush        allows one flush at a time
     compaction   allows one compaction at a time
@@ -58,6 +59,7 @@ class Access:
         self._make_locks()
 
     def _make_locks(self) -> None:
+        self.following = interrupt_safe(threading.RLock())
         self.write = interrupt_safe(threading.RLock())
         self.flush = interrupt_safe(threading.RLock())
         self.compaction = interrupt_safe(threading.RLock())

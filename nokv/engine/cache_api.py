@@ -40,6 +40,31 @@ def writes_seen(txn: SharedTransaction) -> int | None:
     return None if cast("SharedDB", txn._db)._expiring else txn.sequence
 
 
+# -- the other processes ----------------------------------------------------------------------------------------------
+def is_alone(db: SharedDB) -> bool:
+    """Return True if no other handle has the directory open for writing."""
+    return not control_page(db).descriptor.sees_members()
+
+
+def has_earlier_members(db: SharedDB) -> bool:
+    """Return True if a process of release 0.10.0 has the directory open for writing."""
+    return control_page(db).descriptor.sees_earlier_members()
+
+
+def mark_plain_cache(db: SharedDB) -> None:
+    """Tell the other members, until `db` is closed, that it uses a cache in the plain family."""
+    from nokv.engine.shared.folder import PLAIN_CACHE_BYTE
+
+    control_page(db).descriptor.mark(PLAIN_CACHE_BYTE)
+
+
+def others_use_plain_cache(db: SharedDB) -> bool:
+    """Return True if another handle may be using a cache in the plain family."""
+    from nokv.engine.shared.folder import PLAIN_CACHE_BYTE
+
+    return has_earlier_members(db) or control_page(db).descriptor.is_marked(PLAIN_CACHE_BYTE)
+
+
 # -- removed files ----------------------------------------------------------------------------------------------------
 def check_open(db: DB) -> None:
     """Raise Closed if a database of any kind has been closed."""
@@ -59,9 +84,9 @@ def retire_if_removed(db: SharedDB) -> None:
 
 
 # -- disk space -------------------------------------------------------------------------------------------------------
-def has_families(db: DB) -> bool:
-    """Return True if a database of any kind has a family besides the plain one."""
-    return any(db._versions.families.values())
+def family_names(db: DB) -> list[str]:
+    """Return the names of the families besides the plain one, including hidden ones, in a database of any kind."""
+    return [name for name, number in db._versions.families.items() if number]
 
 
 def memtable_bytes(db: DB, *, is_shared: bool) -> int:

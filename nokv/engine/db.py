@@ -45,9 +45,10 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import nokv
 from nokv._ext.base.batch import FamilyRef, WriteBatch
+from nokv._ext.base.budget import refuse_inline
 from nokv._ext.base.scopes import check_write
 from nokv._ext.db.apply import WritableStore
-from nokv._ext.db.db import Core
+from nokv._ext.db.db import Core, coarse_ns
 from nokv._ext.db.transaction import run
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
@@ -60,6 +61,7 @@ from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
+from nokv.engine.manifest.log import CURRENT
 from nokv.engine.options import DURABILITIES, EngineOptions
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.transaction import Transaction
@@ -92,6 +94,7 @@ __all__ = ["DB"]
 _OPEN, _CLOSED = 0, 1  # values of the compiled store's `_state`; see _ext/read/view.pxd
 _PLAIN_FAMILY = 0  # the id of the family that every database has
 _PATH_TYPES = (str, bytes, os.PathLike)
+FOLLOW_NS = 10_000_000  # a read-only handle catches up this long after it last did, or one step of the clock later
 
 
 def _deletion_of(family: int) -> WriteBatch:
@@ -163,6 +166,7 @@ class DB(Core, DirectoryMapping):
     _transaction_type = Transaction
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
+    _has_news = False  # a read-only database has seen changes that `refresh` has not reported yet
     _ticket: Ticket | None = None  # identifies this handle to its pickled copies (copies.py)
 
     def __init__(
@@ -468,6 +472,7 @@ class DB(Core, DirectoryMapping):
     def family(self, name: str, *, create: bool = False) -> Family:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
         self._check_open()
+        self._follow()
         _check_family_name(name)
         if create and name not in self._versions.families:
             self._make_families((name,))
@@ -590,10 +595,12 @@ class DB(Core, DirectoryMapping):
 
     def families(self) -> dict[str, int]:
         """Return the id of each family by its name, including the plain one."""
+        self._follow()
         return {name: number for name, number in self._versions.families.items() if name != VERSIONS_FAMILY}
 
     def table_bytes(self) -> int:
         """Return the size on disk of the tables and value files."""
+        self._follow()
         return self._versions.current.stored_bytes()
 
     def _outline(self, ranges: FamilyRanges, pieces: int = 1, *, quick: bool = False) -> list[Piece]:
@@ -740,13 +747,51 @@ class DB(Core, DirectoryMapping):
         background.compactor.submit(self)
 
     def refresh(self) -> bool:
-        """Make a read-only database see what the writer has done since. Return False if nothing has changed.
+        """Make a read-only database catch up with the writer at once. Return False if nothing has changed since the
+        last call, or since the open.
 
-        A database that is open for writing is always up to date."""
-        self._check_open()
-        changed = self._parts.refresh(self)
-        mark_dropped(self._family_handles, self._versions.families)
+        Reads catch up by themselves within 20 ms. A database that is open for writing is always up to date."""
+        self._catch_up_with_writer()
+        changed, self._has_news = self._has_news, False
         return changed
+
+    def _catch_up_with_writer(self) -> None:
+        self._check_open()
+        if self._parts.refresh(self):
+            self._has_news = True
+        mark_dropped(self._family_handles, self._versions.families)
+        if self._follow_due_ns:
+            self._start_following()
+
+    def _start_following(self) -> None:
+        """Make the first read after FOLLOW_NS catch up with the writer."""
+        self._follow_due_ns = coarse_ns() + FOLLOW_NS
+
+    def _is_follow_due(self) -> bool:
+        return bool(self._follow_due_ns) and coarse_ns() >= self._follow_due_ns and not self.closed
+
+    def _follow(self) -> None:
+        """Catch up if this handle follows the writer, and that is due. After an error, the next read tries again."""
+        # A signal handler or a finalizer that has interrupted a refresh reads the state before it.
+        if not self._is_follow_due() or is_held(self._access.manifest):
+            return
+        refuse_inline()
+        try:
+            with self._access.following:
+                if self._is_follow_due():  # unless another thread has just done it
+                    self._catch_up_with_writer()
+        except NoKVError:
+            if self.closed or not self._is_destroyed():
+                raise
+            self._start_following()  # No write can be missed, and the mapped files stay readable.
+
+    def _is_destroyed(self) -> bool:
+        """Return True if the database has been removed. One whose files cannot be reached may still be written."""
+        try:
+            self._files.size(f"{self.path}/{CURRENT}")
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+        return False
 
     def verify(self) -> VerifyReport:
         """Read and check every byte of every table and value file, and return a report.
@@ -808,14 +853,14 @@ class DB(Core, DirectoryMapping):
         write_checkpoint(files, self.path, target, tables, families, sequence, value_files, versions.database_id)
 
     def __reduce__(self) -> Any:
-        """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""
+        """Pickle a read-only handle. A copy begins at the state of its unpickling, and follows if this handle does."""
         from nokv.engine.copies import ticket_of
 
         if self._background is not None:
             refuse_copy(self)
         self._check_open()
         options = {"mode": self._claimed_mode, **self._versions.options._asdict()}
-        return _unpickled, (ticket_of(self), self._absolute_path, options)
+        return _unpickled if self._follow_due_ns else _unpickled_frozen, (ticket_of(self), self._absolute_path, options)
 
     def _withdraw_ticket(self) -> None:
         """Stop keeping the directory open for this process's unpickled copies of the handle (copies.py)."""
@@ -837,6 +882,7 @@ class DB(Core, DirectoryMapping):
     def _fresh(self) -> Store:
         """Return the store that a new snapshot or transaction reads."""
         self._check_open()
+        self._follow()
         return self._parts.snapshot_store(self)
 
     # -- properties and statistics ------------------------------------------------------------------------------------
@@ -987,11 +1033,17 @@ class DB(Core, DirectoryMapping):
 
 
 def _unpickled(ticket: Ticket, path: str, options: dict[str, Any]) -> DB:
+    copy = _unpickled_frozen(ticket, path, options)
+    copy._start_following()
+    return copy
+
+
+def _unpickled_frozen(ticket: Ticket, path: str, options: dict[str, Any]) -> DB:
     """Return a new read-only handle. All copies in this process borrow from one handle, which opens the directory."""
     from nokv.engine.copies import directory_identity, kept
     from nokv.engine.reader import NoLock
 
-    open_lender = partial(nokv.open, path, read_only=True, **options)
+    open_lender = partial(nokv.open, path, read_only=True, **options)  # Nothing reads it, so only copies refresh it.
     lender = kept((path, "read-only"), ticket, directory_identity(path), open_lender)
     return DB(
         path,

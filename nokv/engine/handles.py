@@ -275,6 +275,12 @@ class Family(compiled.Family, DirectoryMapping):
     def __init__(self, db: Any, name: str, number: int) -> None:
         self._db = db  # the compiled base class has stored the other arguments
         self._home = getattr(db, "_home", None)
+        self._follow_due_ns = getattr(db, "_follow_due_ns", 0)
+
+    def _follow(self) -> None:
+        """Let a read-only database catch up. The compiled reads call this when `_follow_due_ns` has come."""
+        self._db._follow()
+        self._follow_due_ns = self._db._follow_due_ns
 
     def delete_range(
         self,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import Unpack
+from typing import Any, Unpack, cast
 
 from nokv.engine.db import DB
+from nokv.engine.directory.cache_only import revoke_cache_only
 from nokv.engine.directory.checks import (
     LOCK_FILE,
     check_locks,
@@ -26,7 +27,9 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import UsageError
 
-__all__ = ["open_db"]
+__all__ = ["FOR_CACHE", "open_db", "open_frozen"]
+
+FOR_CACHE = "_for_cache"  # the option with which a cache opens its shared directory; see directory/cache_only.py
 
 
 def open_db(
@@ -49,8 +52,8 @@ def open_db(
     process. With "interval" it also survives a power loss, except in the last 100 ms. With "sync" it survives any power
     loss, as does every call with `sync=True`.
 
-    `read_only=True` opens a consistent, frozen view, even while another process writes the directory. `db.refresh()`
-    advances the view. It takes no lock and changes nothing on disk, and any number of such readers may be open.
+    `read_only=True` works even while another process writes the directory, and sees its writes within 20 ms.
+    `snapshot()` gives a frozen state. Any number of readers may be open. They take no lock and change nothing on disk.
 
     `shared=True` lets several processes read and write the directory at once. All of them must pass it.
 
@@ -70,6 +73,7 @@ def open_db(
         raise UsageError(f"unknown mode {mode!r}", hint=" | ".join(MODES))
     if isinstance(families, (str, bytes)):
         raise UsageError("families must be a list of names", hint=f"families=[{families!r}]")
+    for_cache = bool(cast(dict[str, Any], options).pop(FOR_CACHE, False))
     settings, lsm = make_options(options)
     if not read_only:
         check_locks(files or OsFiles(), name, single_machine=settings.single_machine)
@@ -79,7 +83,7 @@ def open_db(
         from nokv.engine.shared.opening import open_shared, refuse_options
 
         refuse_options(read_only=read_only, mode=mode != STANDALONE, files=files, executor=executor)
-        return open_shared(name, create, durability, tuple(families), clock, settings, lsm)
+        return open_shared(name, create, durability, tuple(families), clock, settings, lsm, for_cache=for_cache)
 
     # 3. Pin the directory, so that a rename or a chdir cannot redirect its paths, and open the database in it.
     create = create and not read_only
@@ -94,6 +98,7 @@ def open_db(
                     held,
                     create=create,
                     read_only=read_only,
+                    follows=read_only and files is None,  # an injected disk has no real time
                     durability=durability,
                     families=names,
                     mode=mode,
@@ -108,6 +113,15 @@ def open_db(
 
         # A writable open is shielded from Ctrl-C, unless the caller has injected an executor.
         return make() if read_only or executor is not None else _undisturbed(make)
+
+
+def open_frozen(path: str | os.PathLike[str], **options: Any) -> DB:
+    """Open a directory for reading. The handle does not follow the writer: only `refresh` changes what it shows.
+
+    This is for tools that read a state's tables and log as well as its keys, which a snapshot does not offer."""
+    db = open_db(path, read_only=True, **options)
+    db._follow_due_ns = 0
+    return db
 
 
 def _undisturbed(make: Callable[[], DB]) -> DB:
@@ -129,6 +143,7 @@ def _open(
     *,
     create: bool,
     read_only: bool,
+    follows: bool,
     durability: str,
     families: tuple[str, ...],
     mode: str,
@@ -184,8 +199,11 @@ def _open(
     try:
         if read_only:
             for name in families:
-                db.family(name)  # raises NotFound
+                db._family_id(name)  # raises NotFound
+            if follows:
+                db._start_following()
         else:
+            revoke_cache_only(files, path)
             db._make_families(families)
     except BaseException:
         db.close()

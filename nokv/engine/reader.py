@@ -6,6 +6,10 @@ A reader sees what a crash of the writer at that time would leave: every write t
 batches. Each refresh shows a state that is at least as new as the previous one. Between refreshes nothing changes,
 because mapped files stay readable after the writer removes them.
 
+A handle *follows* the writer: a read begins with a refresh if the last one is older than a few milliseconds
+(`DB._follow`). Other reads only look at a coarse clock. A thread would spare them that, but would wake idle processes,
+and be lost in a fork. Tools that need one state throughout use `open_frozen`, which refreshes only when it is told to.
+
 The order matters. The writer frees a log segment only after the manifest says that its content is in tables, so reading
 the log first misses nothing. If the writer removes a table or a segment between its being listed and being opened, the
 reader tries again.
@@ -161,6 +165,7 @@ class Reader:
         self._follower: Follower | None = None  # None makes the next attempt read the log from its beginning
         self._flushed = 0  # batches up to this sequence were skipped, because tables hold them
         self._last = 0  # newest sequence in the layers
+        self._is_refreshing = False  # a refresh has begun, and has not succeeded yet
         self._refreshes = 0
         self._restarts = 0
         self._manifest = LiveManifest(self._path, files, clock, lsm_options)
@@ -179,8 +184,10 @@ class Reader:
         with self.access.manifest:
             store._check_open()
             before = (store.sequence, self.versions.families)
+            self._is_refreshing = True
             with typed_os_errors(self._path, "read"):
                 self._catch_up(store)
+            self._is_refreshing = False
             self._refreshes += 1
             return before != (store.sequence, self.versions.families)
 
@@ -199,6 +206,7 @@ class Reader:
 
     def _catch_up(self, store: WritableStore) -> None:
         """Read what the writer has added, and publish it in `store`. Try again after losing a race."""
+        restarts = self._restarts
         for attempt in range(1, ATTEMPTS_MAX + 1):
             # 1. Read the log, and then the manifest. An error is real if it recurs although no file has changed.
             before = self._signature() if attempt >= ATTEMPTS_SURE else None
@@ -232,7 +240,9 @@ class Reader:
             mems = [layer.mem for layer in self._layers] or [MemTable(1)]
             newest, *older = mems
             sequence = max(store.sequence, flushed, self._last)
-            store._publish(View(newest, tuple(older), versions.current), sequence)
+            view = store._view  # Keeping it keeps the cursors and the runs of deleted keys that scans have left there.
+            if restarts != self._restarts or sequence != store.sequence or view.version is not versions.current:
+                store._publish(View(newest, tuple(older), versions.current), sequence)
             return
         raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
 
@@ -299,6 +309,8 @@ class Reader:
 
     def forked(self) -> None:
         self.versions.lock = self.access.manifest
+        if self._is_refreshing:  # Another thread of the parent may have left the layers and the position out of step.
+            self._follower = None
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def stop_threads(self) -> None:

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import nokv
 from nokv.engine.directory.mode import read_mode
+from nokv.engine.opening import open_frozen
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, Locked, ModeError, NotFound
 from nokv.local.cluster import LocalCluster
@@ -85,6 +85,6 @@ def _cluster_id_in(workdir: Path) -> str:
         return member.cluster_id
     if not (workdir / "CURRENT").exists():  # Every database has this file.
         return ""
-    with nokv.open(workdir, mode=read_mode(str(workdir), OsFiles()).mode, read_only=True) as db:
+    with open_frozen(workdir, mode=read_mode(str(workdir), OsFiles()).mode) as db:
         meta = LocalMeta.find(db)
         return "" if meta is None else meta.identity().cluster_id

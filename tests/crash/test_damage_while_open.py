@@ -11,6 +11,7 @@ import random
 import pytest
 
 import nokv
+from nokv.engine.opening import open_frozen
 
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"%s%03d" % (stem, n) for stem in (b"a", b"b" * 50) for n in range(40)]
@@ -65,7 +66,7 @@ def test_no_damage_changes_an_answer(tmp_path, table_format, compression):
     with nokv.open(tmp_path, **options) as db:
         model = fill(db, small=small)
     pairs, refused = sorted(model.items()), 0
-    with nokv.open(tmp_path, read_only=True, **options) as db:
+    with open_frozen(tmp_path, **options) as db:
         assert [db.get(key) for key in KEYS] == [model.get(key) for key in KEYS] and list(db.scan()) == pairs
         for path in (max(tmp_path.glob("*.sst")), *tmp_path.glob("*.val")):
             data, starts = path.read_bytes(), itertools.cycle([0, 1, 2, 3, 16, len(pairs) - 2])

@@ -10,6 +10,7 @@ from cpython.object cimport PyObject
 from libc.stdint cimport uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.following cimport follow, nokv_coarse_ns
 from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
@@ -26,12 +27,18 @@ from nokv.api.ttl import milliseconds
 cdef object UNREAD = types.UNREAD
 
 
+def coarse_ns():
+    """Return the time on the clock of `_follow_due_ns`."""
+    return nokv_coarse_ns()
+
+
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class Core(WritableStore):
     """The compiled methods of a database. They work on its plain family, whose id is 0."""
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
+        follow(self, self._follow_due_ns)
         if SIDE_BY_SIDE and default is not UNREAD:
             value = get_unlocked(<PyObject*>self, 0, key, &self.sequence)
             if value is not False:
@@ -43,6 +50,7 @@ cdef class Core(WritableStore):
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
+        follow(self, self._follow_due_ns)
         cdef uint64_t now_ms = self.view_time()     # this may let a writer run, so do it before reading the sequence
         return self.read_many(0, keys, self.sequence, now_ms)
 
@@ -100,6 +108,7 @@ cdef class Core(WritableStore):
         `after` continues behind that key, such as the last one of a page."""
         if after is not None:
             start, end = range_after(start, end, after, reverse)
+        follow(self, self._follow_due_ns)
         cdef uint64_t now_ms = self.view_time()
         return new_scan(self, 0, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
 
@@ -107,4 +116,5 @@ cdef class Core(WritableStore):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""
         from nokv._ext.read.iterator import Iterator         # it walks this module's views
 
+        follow(self, self._follow_due_ns)
         return Iterator(self, 0, None, self.view_time(), start, end, prefix)

@@ -11,9 +11,10 @@ answer.
 
 cimport cython
 from cpython.object cimport PyObject
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.following cimport follow
 from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
@@ -169,6 +170,7 @@ cdef class Family(FamilyRef):
     """A named keyspace, with the same compiled methods as the database."""
 
     cdef WritableStore core
+    cdef public int64_t _follow_due_ns      # see following.pxd
 
     def __cinit__(self, WritableStore core not None, str name not None, uint8_t number):
         self.core = core
@@ -188,6 +190,7 @@ cdef class Family(FamilyRef):
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
+        follow(self, self._follow_due_ns)
         if SIDE_BY_SIDE and default is not UNREAD:
             value = get_unlocked(<PyObject*>self.core, self.number, key, &self.core.sequence)
             if value is not False and not self._dropped:
@@ -200,6 +203,7 @@ cdef class Family(FamilyRef):
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
+        follow(self, self._follow_due_ns)
         cdef uint64_t now_ms = self.core.view_time()
         self.check()
         return self.core.read_many(self.number, keys, self.core.sequence, now_ms)
@@ -253,6 +257,7 @@ cdef class Family(FamilyRef):
         `after` continues behind that key, such as the last one of a page."""
         if after is not None:
             start, end = range_after(start, end, after, reverse)
+        follow(self, self._follow_due_ns)
         cdef uint64_t now_ms = self.core.view_time()
         scan = new_scan(self.core, self.number, LATEST_SEQUENCE, now_ms, start, end, prefix, reverse, limit, keys, values)
         self.check()                        # afterwards: other threads may run while a scan is made
@@ -262,6 +267,7 @@ cdef class Family(FamilyRef):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""
         from nokv._ext.read.iterator import Iterator
 
+        follow(self, self._follow_due_ns)
         cursor = Iterator(self.core, self.number, None, self.core.view_time(), start, end, prefix)
         self.check()
         return cursor

@@ -140,8 +140,8 @@ cdef enum:
     SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
-# This bit is set in all other slots.
-cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61
+# These bits are set in all other slots. Release 0.10.0 sets only the higher one.
+cdef uint64_t MEMBER_SLOTS = <uint64_t>3 << 60
 cdef double PAUSE_MIN_S = 0.00005           # the first sleep of a wait for the lock; it doubles up to PAUSE_MAX_S
 cdef double PAUSE_MAX_S = 0.001
 cdef uint64_t PACE_MIN_NS = 2_000_000       # shorter delays are accumulated
@@ -223,6 +223,10 @@ cdef class Descriptor:
     def sees_members(self):
         """Return True if a process other than a helper has a slot."""
         return checked(nokv_bytes_are_taken(self.entry.fd, SLOTS_START, HELPER_SLOTS - SLOTS_START)) == 1
+
+    def sees_earlier_members(self):
+        """Return True if a process of release 0.10.0, other than a helper, has a slot."""
+        return checked(nokv_bytes_are_taken(self.entry.fd, SLOTS_START, MEMBER_SLOTS - SLOTS_START)) == 1
 
     def sees_helper(self):
         """Return True if a helper process has a slot."""

@@ -353,10 +353,18 @@ cdef class SharedCore(Core):
         cdef TailCore tail = self.current_tail()
         return tail.read(DEFAULT_FAMILY, key, tail.sequence, default, CURRENT_TIME)
 
-    def _get_in(self, uint8_t family, key, default):
-        key = as_bytes(key, "key")
+    def _get_in(self, FamilyRef family not None, key, default=None):
+        """Like `get`, for a family. Raises NotFound if any process has dropped it."""
+        if type(key) is not bytes:
+            key = as_bytes(key, "key")
         cdef TailCore tail = self.current_tail()
-        return tail.read(family, key, tail.sequence, default, CURRENT_TIME)
+        value = tail.read(family.number, key, tail.sequence, default, CURRENT_TIME)
+        # Check afterwards, because the id may have been another family's by the time of the read.
+        if not self.is_joined() or self._names != load(&self._page.words.names):
+            self._see_families()
+        if family._dropped:
+            family.refuse()
+        return value
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one consistent view."""

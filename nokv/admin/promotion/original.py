@@ -12,6 +12,7 @@ from contextlib import suppress
 import nokv
 from nokv.admin.promotion.seed import open_seed
 from nokv.engine.directory.mode import SEEDED
+from nokv.engine.opening import open_frozen
 from nokv.engine.tools.destroy import remove_database
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import PARTIAL, in_the_way
@@ -39,7 +40,7 @@ def has_original(workdir: str, files: Files) -> bool:
 
 
 def open_original(workdir: str, files: Files | None = None) -> nokv.DB:
-    return nokv.open(f"{workdir}/{FOLDER}", create=False, read_only=True, files=files)
+    return open_frozen(f"{workdir}/{FOLDER}", create=False, files=files)
 
 
 def remove_original(workdir: str, files: Files) -> None:

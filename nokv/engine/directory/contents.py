@@ -51,6 +51,8 @@ TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
 CACHE_LABEL = "NOKV-CACHE"  # docs/internals/formats/cache.md
 CACHE_LABEL_MAGIC = b"NoKV cache label 1\n"
+CACHE_ONLY = "NOKV-CACHE-ONLY"  # cache_only.py
+CACHE_ONLY_MAGIC = b"NoKV caches only 1\n"
 HISTORY_FILE = "NOKV-HISTORY"  # docs/internals/formats/history.md
 HISTORY_MAGIC = b"NoKV history\n"
 CLUSTER_DESCRIPTION, CLUSTER_LOCK = "cluster.json", "cluster.lock"  # the files that mark the folder of a cluster
@@ -62,6 +64,7 @@ FIXED_NAMES = {
     PROGRESS: PROGRESS_MAGIC,
     MODE_FILE: b'{\n  "format": ',
     CACHE_LABEL: CACHE_LABEL_MAGIC,
+    CACHE_ONLY: CACHE_ONLY_MAGIC,
     HISTORY_FILE: HISTORY_MAGIC,
 }
 SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the endings of stores that are one file, in any case

@@ -28,3 +28,5 @@ class Setup(NamedTuple):
     options: EngineOptions
     lsm_options: LsmOptions
     in_process: bool = False  # this member runs the maintainer on threads of its own, and starts no helper
+    families: tuple[str, ...] = ()  # a new database gets these at once, which needs no maintainer
+    for_cache: bool = False  # only a cache writes through this member

@@ -53,6 +53,7 @@ from nokv._ext.wal.segment import TYPE_SYNCED, LiveSegmentReader, SegmentWriter
 from nokv.engine.access import Access
 from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
 from nokv.engine.db import DB
+from nokv.engine.directory.cache_only import revoke_cache_only
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.handles import Family, Snapshot, mark_dropped
@@ -181,7 +182,11 @@ class SharedDB(SharedCore, DB):
                 if self._member is not None:
                     self._member.leave()
                 self._member = Member(self._setup, partial(_unmap_removed, weakref.ref(self)))
-                self._page = self._member.join()
+                page = self._member.join()
+                if not self._setup.for_cache:
+                    with typed_os_errors(self.path, "written"):
+                        revoke_cache_only(self._files, self.path)
+                self._page = page
                 self._joined_sequence = self._page[Word.SEQUENCE]
                 self._joined_end = self._page[Word.SEGMENT], self._page[Word.END]
             return self._member, self._page
@@ -774,6 +779,21 @@ class SharedDB(SharedCore, DB):
                 # The collector may run this on one of the engine's threads, for which the close would wait in turn.
                 member.leave(wait=not threading.current_thread().name.startswith("nokv-"))
 
+    def _leave_until_used(self) -> None:
+        """Leave the directory, and join it again at the next use, as the child of a fork does."""
+        member = self._member
+        if member is None or member.pid != os.getpid():
+            return
+        if self._dirty:
+            self._sync_log()
+        self._record_end()
+        with self._mutex:
+            self._set_tail(None)
+            self._forget_page()
+            self._member = self._page = None
+            self._dirty = False
+        member.leave()
+
     def _forked(self) -> None:
         """Reset the handle in the child of a fork. The child joins the directory when it first uses the handle."""
         member = self._member
@@ -882,8 +902,16 @@ def _unmap_removed(reference: weakref.ref[SharedDB]) -> bool:
 
 
 def _before_fork() -> None:
-    """Finish sorting every memtable that a snapshot reads, because the child could not finish another thread's sort."""
+    """Finish sorting every memtable that a snapshot reads, because the child could not finish another thread's sort.
+
+    The server of multiprocessing's "forkserver" imports the program's script, and then only forks until the program
+    ends. It leaves the directories that the script has opened, which would otherwise stay in use."""
+    caller = sys._getframe().f_back
+    is_fork_server = caller is not None and caller.f_globals.get("__name__") == "multiprocessing.forkserver"
     for db in list(_shared_databases):
+        if is_fork_server:
+            with contextlib.suppress(NoKVError, OSError):  # it stays a member, and the workers' calls show the error
+                db._leave_until_used()
         if db._tail is not None and db._member is not None:
             with contextlib.suppress(NoKVError):
                 db._fresh()  # once here, and not once in each child

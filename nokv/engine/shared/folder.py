@@ -40,6 +40,7 @@ __all__ = [
     "HEADER",
     "KEPT_BYTE",
     "PAGE_BYTES",
+    "PLAIN_CACHE_BYTE",
     "SENT_BYTE",
     "SOCKET",
     "STOPPED_S",
@@ -66,6 +67,7 @@ CLOSING_BYTE = 1  # a member waits for the helper's close
 WATCHING_BYTE = 2  # a watcher needs the log
 SENT_BYTE = 3  # a member's handle has been pickled
 KEPT_BYTE = 4  # a process keeps an unpickled handle for later tasks
+PLAIN_CACHE_BYTE = 5  # a member uses a cache that is still in the plain family
 
 FOLDER = os.O_RDONLY | os.O_DIRECTORY  # the flags for opening a directory
 

@@ -33,9 +33,7 @@ class SharedFamily(Family):
         return compiled.Family(self._db._fresh(), self.name, self._number())
 
     def get(self, key: Any, default: Any = None) -> Any:
-        value = self._db._get_in(self.id, key, default)
-        self._number()  # afterwards, because the id may have been another family's by the time of the read
-        return value
+        return self._db._get_in(self, key, default)
 
     def get_many(self, keys: Any) -> list[bytes | None]:
         return self._reads().get_many(keys)

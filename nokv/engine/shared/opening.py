@@ -36,6 +36,8 @@ def open_shared(
     clock: Clock | None,
     options: EngineOptions,
     lsm_options: LsmOptions,
+    *,
+    for_cache: bool,
 ) -> SharedDB:
     """Check the directory, join it, and create the missing `families`."""
     refuse_options(wal_retainers=options.wal_retainers)
@@ -50,7 +52,7 @@ def open_shared(
 
     # A clock of the caller's cannot be handed to a helper process.
     setup = Setup(path, files, clock or SystemClock(), options, lsm_options, in_process=clock is not None)
-    db = SharedDB(setup, durability)
+    db = SharedDB(setup._replace(families=families if for_cache else (), for_cache=for_cache), durability)
     try:
         db._membership()  # this joins the directory
         db._make_families(families)

@@ -17,6 +17,7 @@ from typing import cast
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.controlpage import ControlPage
+from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITY_SYNC
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
@@ -115,7 +116,8 @@ class _Recovery:
     """After `run`, the newest sequence number in the tables and the log."""
 
     def __init__(self, setup: Setup) -> None:
-        if not setup.files.exists(f"{setup.path}/CURRENT"):
+        self._is_new = not setup.files.exists(f"{setup.path}/CURRENT")
+        if self._is_new:
             check_new(setup.files, setup.path, create=True, read_only=False)
         self._setup = setup
         self._versions = VersionSet(setup.path, setup.files, setup.lsm_options, clock=setup.clock)
@@ -127,6 +129,8 @@ class _Recovery:
         arena = ArenaPool(0, 0)  # it keeps no memory, because the memtable stays empty
         log = recover(store, versions, setup.files, setup.options, arena, prefaulter=None, log_type=LentWal)
         wal = cast(LentWal, log)
+        if self._is_new and setup.families:
+            versions.apply(VersionEdit(families=versions.free_family_ids(setup.families)))
         self.sequence = max(versions.last_sequence, wal.found_sequence)
         return wal
 

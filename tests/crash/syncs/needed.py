@@ -78,6 +78,9 @@ WAL = "tests/unit/engine/test_wal.py"
 
 # The test of the gate that fails without the sync.
 BY_TEST = {
+    "engine/directory/cache_only.py:revoke_cache_only:1": (
+        f"{RARE}::test_the_record_of_a_cache_is_gone_for_good_before_another_writer_begins"
+    ),
     "engine/directory/mode.py:remove_mode:1": f"{RARE}::test_a_step_is_durable_before_the_next",
     "engine/keyversions.py:write_origin:1": f"{RARE}::test_a_step_is_durable_before_the_next",
     "engine/tree/ingest.py:link_tables:1": f"{RARE}::test_a_step_is_durable_before_the_next",

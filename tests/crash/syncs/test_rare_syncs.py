@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
+from nokv.engine.directory.cache_only import revoke_cache_only
+from nokv.engine.directory.contents import CACHE_ONLY, CACHE_ONLY_MAGIC
 from nokv.engine.directory.mode import PREPARING, ModeRecord, remove_mode, write_mode
 from nokv.engine.keyversions import write_origin
 from nokv.engine.shared.folder import Word
@@ -168,3 +170,12 @@ def test_a_step_is_durable_before_the_next(step):
         STEPS[step](db, files)
         for folder in filter(files.exists, ("db", "db/linked")):
             assert files.crash_clone("drop").listdir(folder) == files.listdir(folder)
+
+
+def test_the_record_of_a_cache_is_gone_for_good_before_another_writer_begins():
+    files = CrashFiles()
+    files.makedirs("db")
+    replace_file(f"db/{CACHE_ONLY}", CACHE_ONLY_MAGIC, files)
+    assert files.crash_clone("drop").exists(f"db/{CACHE_ONLY}")
+    revoke_cache_only(files, "db")
+    assert not files.crash_clone("drop").exists(f"db/{CACHE_ONLY}")

@@ -123,7 +123,8 @@ async def test_the_verbs(db: nokv.aio.AsyncDB, tmp_path: Path) -> None:
         await copy.ingest_sst([[str(tmp_path / "out" / table.name) for table in tables]])
     async with nokv.aio.open(db.path, read_only=True) as reader:
         await db.put(b"later", b"1")
-        assert await reader.get(b"later") is None and await reader.refresh() and await reader.get(b"later") == b"1"
+        await reader.refresh()
+        assert await reader.get(b"later") == b"1"
         with pytest.raises(nokv.ReadOnly):
             await reader.put(b"a", b"")
     with pytest.raises(nokv.BytesRequired):

@@ -14,6 +14,7 @@ import nokv
 from nokv.cache import healing, layout
 from nokv.cache.directory import DirectoryStore
 from nokv.compat import diskcache
+from nokv.engine.directory.cache_only import is_cache_only, record_cache_only
 from nokv.engine.shared.folder import Folder
 from tests.counts import count
 from tests.support.waiting import until
@@ -185,6 +186,47 @@ def test_data_that_may_not_be_lost_is_left_alone(tmp_path, kind, forget):
     assert files(tmp_path) == before and layout.generations(str(tmp_path)) == [0]
 
 
+@pytest.mark.parametrize("writer", ["before", "beside", "after", "after and shared", "of release 0.10.0"])
+def test_data_that_damage_hides_stays_for_a_repair(tmp_path, writer):
+    path, crashed = tmp_path / "data", tmp_path / "crashed"
+    with contextlib.ExitStack() as stack:
+        db = stack.enter_context(nokv.open(path, shared=True)) if writer == "before" else None
+        cache = stack.enter_context(nokv.Cache(path))
+        cache["page"] = "rendered page"
+        assert is_cache_only(str(path)) == (db is None)
+        if writer.startswith("after"):
+            cache.close()
+        db = db or stack.enter_context(nokv.open(path, shared=writer != "after"))
+        assert not is_cache_only(str(path))
+        for number in range(3):
+            db.put(b"order:%d" % number, b"paid", sync=True)
+        shutil.copytree(path, crashed, ignore=shutil.ignore_patterns("shared"))
+    if writer == "of release 0.10.0":  # It knows nothing of the record.
+        record_cache_only(str(crashed), lambda: True)
+    log = next(file for file in crashed.glob("wal/*.wal") if b"rendered page" in file.read_bytes())
+    flip(log, log.read_bytes().index(b"rendered page"))
+
+    with contextlib.suppress(nokv.Corruption), nokv.Cache(crashed) as cache:
+        assert cache.get("page") is None
+    assert any(b"order:2" in file.read_bytes() for file in crashed.glob("wal/*.wal"))
+    with pytest.raises(nokv.Corruption):
+        nokv.open(crashed)
+
+
+def test_the_files_of_a_cache_stay_if_the_record_is_missing(path):
+    nokv.open(path).close()
+    min(path.glob("*.val")).unlink()
+    before = {file for file in files(path) if file.suffix in (".sst", ".val", ".wal")}
+    with nokv.Cache(path) as cache:
+        assert hits(cache) and before <= files(path).keys()
+    assert is_cache_only(layout.generation_path(str(path), 1))
+
+
+def test_a_writer_that_comes_while_the_record_is_made_prevents_it(tmp_path):
+    record_cache_only(str(tmp_path), lambda: nokv.open(tmp_path).close() is None)
+    assert not is_cache_only(str(tmp_path))
+
+
 def test_a_store_that_does_not_evict_raises_when_it_is_removed(tmp_path):
     store = diskcache.Cache(tmp_path, eviction_policy="none")
     store["a"] = 1
@@ -295,8 +337,9 @@ def test_workers_go_on_while_files_are_removed_cut_and_damaged(tmp_path):
         return sorted(os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
 
     def size():
-        total = 0
-        for file in present():
+        """Return the size of the current generation. Earlier ones stay if their record was harmed."""
+        total, current = 0, layout.generation_path(str(path), layout.generations(str(path))[-1])
+        for file in (file for file in present() if file.startswith(current)):
             with contextlib.suppress(FileNotFoundError):
                 total += os.path.getsize(file)
         return total

@@ -77,13 +77,9 @@ def check_beside_foreign_data(db, location, arrangement):
     with nokv.Cache(location, namespace="users", size_limit=LIMIT) as cache:
         assert dict(cache.items()) == ({"old": "old"} if arrangement == "earlier release" else {})
         exercise(cache, rng)
-        if arrangement == "earlier release":
-            with pytest.raises(nokv.PreconditionFailed, match="belongs to the program"):
-                cache["ther"] = 1
     for handle in (db, *families):
         assert handle.get_many(list(rows)) == list(rows.values())
-    if arrangement == "data first":
-        assert dict(db.scan()) == rows
+    assert dict(db.scan()) == rows
 
 
 ARRANGEMENTS = ["data first", "cache first", "earlier release"]
@@ -109,9 +105,9 @@ def test_rows_without_settings_are_copied_and_never_removed(tmp_path):
     with nokv.open(tmp_path) as db:
         db.put_many(rows)
     with nokv.Cache(tmp_path, read_only=True) as reader:
-        assert dict(reader.items()) == {"old": "old"}
         with nokv.Cache(tmp_path) as cache:
             assert dict(cache.items()) == {"old": "old"}
+            until(lambda: "old" in reader)
             cache.clear()
         until(lambda: "old" not in reader)
     with nokv.Cache(tmp_path) as cache:
@@ -150,7 +146,7 @@ def test_processes_that_choose_differently_agree_on_one_keyspace(tmp_path):
     prefix = keyspace.key_prefix("cache")
 
     class Overtaken:
-        """A database in which another process creates the cache in the family, just before the first commit."""
+        """A database in which release 0.10.0 creates the cache in the plain family, just before the first commit."""
 
         def __getattr__(self, name):
             return getattr(db, name)
@@ -158,17 +154,14 @@ def test_processes_that_choose_differently_agree_on_one_keyspace(tmp_path):
         def run(self, step):
             def overtaken(txn):
                 answer = step(txn)
-                as_another_writer(lambda: placement.make_keyspace(db, prefix, b"theirs", holds_only_caches=False))
+                as_another_writer(lambda: db.put(prefix + b"c", b"theirs"))
                 return answer
 
             return db.run(overtaken)
 
     with nokv.open(tmp_path) as db:
-        assert (
-            placement.make_keyspace(Overtaken(), prefix, b"ours", holds_only_caches=True).get(prefix + b"c")
-            == b"theirs"
-        )
-        assert not len(db)
+        assert placement.make_keyspace(Overtaken(), prefix, b"ours").get(prefix + b"c") == b"theirs"
+        assert not len(db.family(placement.FAMILY))
 
 
 @pytest.mark.e2e

@@ -13,6 +13,7 @@ import pytest
 
 import nokv
 import nokv.aio
+from nokv.engine.opening import open_frozen
 from nokv.engine.write import bulk
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
@@ -181,7 +182,7 @@ def test_a_reader_sees_a_prefix_and_in_the_end_all(db):
             assert found == PAIRS[: len(found)]
             yield pair
 
-    with nokv.open(db.path, read_only=True) as reader:
+    with open_frozen(db.path) as reader:
         db.put_many(pairs(reader), **BULK)
         reader.refresh()
         assert list(reader.scan()) == PAIRS

@@ -23,6 +23,7 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.engine.opening import open_frozen
 from nokv.env.platform import LINUX
 from tests.support.knobs import knobs
 from tests.support.slow_file import slow_file
@@ -300,7 +301,7 @@ def test_the_page_cache_is_not_trusted_for_the_table_of_another_user(cold, tmp_p
     """Linux tells a user who can only read a file that all its pages are cached."""
     os.chown(next(tmp_path.glob("*.sst")), 12345, -1)
     assert all(map(cold.get, KEYS))
-    with nokv.open(tmp_path, read_only=True) as db:
+    with open_frozen(tmp_path) as db:
         assert db.get(KEYS[0])  # reads the filter and the index
         assert outcome_without_waiting(partial(db.get, KEYS[4000])) is NotInMemory
 
@@ -373,14 +374,14 @@ def test_an_evicted_large_value_is_known_to_need_the_disk(tmp_path):
 
 
 DAEMON = """
-import os, sys, time, nokv
+import os, sys, time, nokv.engine.opening
 from nokv._ext.sst.residency import without_waiting
 os.closerange(3, 100)
 others = [os.open(os.devnull, os.O_RDONLY) for _ in range(8)]
 if child := os.fork():
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 assert all(os.path.samestat(os.fstat(fd), os.stat(os.devnull)) for fd in others)
-with nokv.open(sys.argv[1], read_only=True) as db:
+with nokv.engine.opening.open_frozen(sys.argv[1]) as db:
     value = db.get(b"07500")
     time.sleep(0.1)
     assert without_waiting(db.get, b"07500") == value
@@ -418,7 +419,7 @@ def test_on_a_slow_file_system_get_many_waits_a_fifth_as_often_as_gets(tmp_path)
             rounds = stack.enter_context(slow_file(path))
         except PermissionError, FileNotFoundError:
             pytest.skip("this process cannot mount FUSE")
-        db = stack.enter_context(nokv.open(tmp_path, read_only=True))
+        db = stack.enter_context(open_frozen(tmp_path))
         assert db.get(b"00050") == data[b"00050"]  # reads the filter
         began = rounds()
         assert list(map(db.get, keys[:100])) == list(map(data.get, keys[:100]))
@@ -441,7 +442,7 @@ def test_large_values_are_requested_exactly_and_together(tmp_path):
         file.write(b"damage")
         file.flush()
         os.fsync(file.fileno())
-    with nokv.open(tmp_path, read_only=True) as db:
+    with open_frozen(tmp_path) as db:
         evict(tmp_path, path.stat().st_size, "*.val")
         assert 0 < bytes_read_by(db.get(key) == large[key] for key in [b"03"]) <= 70_000 + 2 * mmap.PAGESIZE
         keys = list(large)[10::7]

@@ -48,8 +48,8 @@ def test_a_worker_opens_the_directory_once(tmp_path, opens, option):
     assert process.exitcode == 0
 
 
-def test_each_read_only_copy_shows_the_state_of_its_own_time(tmp_path, opens):
-    with nokv.open(tmp_path) as db, nokv.open(tmp_path, read_only=True) as reader:
+def test_each_copy_of_a_frozen_handle_shows_the_state_of_its_own_time(tmp_path, opens):
+    with nokv.open(tmp_path) as db, opening.open_frozen(tmp_path) as reader:
         made = []
         for number in range(12):
             db.put_many({b"key": b"%d" % number, b"only %d" % number: b""})

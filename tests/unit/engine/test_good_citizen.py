@@ -12,6 +12,7 @@ import weakref
 import pytest
 
 import nokv
+from nokv.engine.opening import open_frozen
 from tests.support.umask import umask_of
 
 PROGRAM = """
@@ -143,7 +144,7 @@ def test_a_reader_checks_tables_that_the_writer_has_compacted_away(tmp_path):
     with nokv.open(tmp_path) as db:
         db.put(b"k", b"v")
         db.flush()
-        with nokv.open(tmp_path, read_only=True) as reader:
+        with open_frozen(tmp_path) as reader:
             db.compact()
             assert reader.check().entries == 1
             reader.refresh()

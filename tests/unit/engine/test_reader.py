@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.engine.opening import open_frozen
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
@@ -109,7 +110,7 @@ def test_every_refresh_beside_a_busy_writer_is_a_later_prefix(tmp_path: Path, ta
     path = str(tmp_path / "db")
     writer = start_writer(path, target, paced=True)
     try:
-        with nokv.open(path, read_only=True, **SMALL) as one, nokv.open(path, read_only=True, **SMALL) as two:
+        with open_frozen(path, **SMALL) as one, open_frozen(path, **SMALL) as two:
             seen = [look(one), look(two)]
             held: list[tuple[int, Any, Any]] = []
             progressed = 0
@@ -144,7 +145,7 @@ def test_every_refresh_beside_a_busy_writer_is_a_later_prefix(tmp_path: Path, ta
         assert writer.wait() == 0
         assert writer.stdout is not None
         writer.stdout.close()
-    with nokv.open(path, read_only=True) as db:
+    with open_frozen(path) as db:
         assert look(db) == target
 
 
@@ -154,7 +155,7 @@ def test_a_reader_outlives_killed_writers(tmp_path: Path, rounds: int) -> None:
     path = str(tmp_path / "db")
     with nokv.open(path, families=["even"]):
         pass
-    with nokv.open(path, read_only=True, **SMALL) as db:
+    with open_frozen(path, **SMALL) as db:
         n = 0
         for _ in range(rounds):
             start = n
@@ -168,7 +169,7 @@ def test_a_reader_outlives_killed_writers(tmp_path: Path, rounds: int) -> None:
             db.refresh()
             assert look(db) >= n
             n = look(db)
-            with nokv.open(path, read_only=True) as other:
+            with open_frozen(path) as other:
                 assert dict(other) == dict(db)
 
 
@@ -176,7 +177,7 @@ def test_a_frozen_view_until_refresh(tmp_path: Path) -> None:
     path = str(tmp_path / "db")
     with nokv.open(path) as db:
         db.put(b"a", b"1")
-        with nokv.open(path, read_only=True) as reader:
+        with open_frozen(path) as reader:
             iterator, snapshot = reader.iterator(), reader.snapshot()
             db.put(b"a", b"2")
             db.put(b"b", b"2")
@@ -208,7 +209,7 @@ def test_a_frozen_view_until_refresh(tmp_path: Path) -> None:
 def test_unlogged_writes_show_when_they_are_flushed(tmp_path: Path) -> None:
     """Unlogged writes leave gaps in the log. The logged writes around them must not hide them."""
     path = str(tmp_path / "db")
-    with nokv.open(path) as db, nokv.open(path, read_only=True) as reader:
+    with nokv.open(path) as db, open_frozen(path) as reader:
         for n in range(30):
             db.put(b"k", b"logged %d" % n)
             batch = nokv.WriteBatch()
@@ -264,7 +265,7 @@ with nokv.open({path!r}, read_only=True) as db:
             os.chmod(base, 0o755)
     assert done.returncode == 0 and done.stdout == "500 False 500\n", done.stderr
     assert image(path) == before
-    with nokv.open(path, read_only=True) as db:
+    with open_frozen(path) as db:
         assert list(db) == expected_keys
 
 
@@ -294,11 +295,11 @@ def test_damage_is_an_error_and_the_view_stays(tmp_path: Path, damage: Callable[
             db.put(b"logged", b"%d" % n * 100)
         shutil.copytree(path, tmp_path / "copy")
     copy = tmp_path / "copy"
-    with nokv.open(copy, read_only=True) as reader:
+    with open_frozen(copy) as reader:
         before = dict(reader)
         damage(copy)
         with pytest.raises(nokv.Corruption):
-            nokv.open(copy, read_only=True)
+            open_frozen(copy)
         if damage is damage_current:
             with pytest.raises(nokv.Corruption):
                 reader.refresh()
@@ -330,7 +331,7 @@ def test_a_reader_and_a_recovering_writer_agree() -> None:
         if not image.exists("db/CURRENT"):
             continue
         count = image.operation_count
-        with nokv.open("db", files=image, read_only=True) as reader:
+        with open_frozen("db", files=image) as reader:
             seen = dict(reader)
             assert image.operation_count == count, k
             with nokv.open("db", files=image, executor=StepExecutor(inline=True), **SMALL) as db:
@@ -346,7 +347,7 @@ def test_range_deletes_and_expiring_values_reach_a_reader(tmp_path: Path) -> Non
     clock = FakeClock()
     with nokv.open(tmp_path / "db", clock=clock) as writer:
         writer.put_many({b"%03d" % i: b"v" for i in range(10)})
-        reader = nokv.open(tmp_path / "db", read_only=True, clock=clock)
+        reader = open_frozen(tmp_path / "db", clock=clock)
         before = reader.snapshot()
         writer.delete_range(b"002", b"005")
         writer.put(b"003", b"new", ttl_ms=100)

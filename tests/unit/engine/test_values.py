@@ -21,6 +21,7 @@ from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv.engine.compaction.picker import pick_everything
 from nokv.engine.compaction.values import value_name
+from nokv.engine.opening import open_frozen
 from nokv.engine.sst.external import check_group
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
@@ -204,7 +205,7 @@ def test_what_a_reader_walks_stays_readable_though_the_file_goes(path: str) -> N
         expected = fill(db)
         db.flush()
         files = value_files(path)
-        with nokv.open(path, read_only=True) as reader:
+        with open_frozen(path) as reader:
             scan, snapshot, iterator = db.scan(), db.snapshot(), reader.iterator()
             first = next(scan)
             for key in expected:

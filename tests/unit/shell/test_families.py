@@ -6,6 +6,7 @@ from uuid import UUID
 import pytest
 
 import nokv
+from nokv.engine.opening import open_frozen
 from nokv.engine.watch import watch_read_only
 from nokv.errors import Conflict, NotFound, ReadOnly, UsageError
 from nokv_shell.script import run_lines
@@ -167,7 +168,7 @@ def test_exists_expire_and_several_keys(script):
 
 
 def test_a_reader_follows_writers_that_come_and_go():
-    with nokv.open("data", read_only=True) as reader, watch_read_only(reader, "orders", b"k") as watcher:
+    with open_frozen("data") as reader, watch_read_only(reader, "orders", b"k") as watcher:
         for value in (b"1", b"2", b"3"):
             with nokv.open("data") as db:
                 db.put(b"k", b"of another family")

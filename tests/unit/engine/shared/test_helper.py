@@ -255,3 +255,25 @@ def test_a_transaction_keeps_its_snapshot_when_it_leaves_the_compiled_path(join,
     txn.rollback()
     db.transaction().get(b"b")  # dropped without a rollback
     assert db.stats()["entries"]["snapshots"] == 0
+
+
+FILLS_WITH_A_POOL = """
+import multiprocessing, nokv
+
+db, cache = nokv.open("data", shared=True), nokv.Cache("data")
+
+def store(number):
+    db[b"%d" % number] = b"%d" % cache.incr("stored")
+
+if __name__ == "__main__":
+    pool = multiprocessing.get_context("forkserver").Pool(1)
+    pool.map(store, range(3))
+    pool.close(), pool.join(), db.close(), cache.close()
+    with nokv.open("data") as alone:
+        print(len(alone))
+"""
+
+
+def test_a_fork_server_that_has_imported_the_script_does_not_keep_its_directory(tmp_path):
+    (tmp_path / "fill.py").write_text(FILLS_WITH_A_POOL)
+    assert subprocess.check_output([sys.executable, "fill.py"], cwd=tmp_path, env=ENVIRONMENT) == b"3\n"

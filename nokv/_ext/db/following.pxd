@@ -1,0 +1,32 @@
+"""Lets a read-only handle catch up with the writer before it reads. nokv/engine/reader.py explains the design."""
+
+from libc.stdint cimport int64_t
+
+from nokv._ext.base.budget cimport refuse_inline
+from nokv._ext.runtime.lock cimport lock_now
+
+cdef extern from *:
+    """
+    #include <stdint.h>
+    #include <time.h>
+
+    /* A monotonic clock that is cheap enough for every get. It may advance in steps of up to 10 ms. */
+    static inline int64_t nokv_coarse_ns(void) {
+        struct timespec now;
+    #ifdef CLOCK_MONOTONIC_COARSE
+        clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    #else
+        clock_gettime(CLOCK_MONOTONIC, &now);
+    #endif
+        return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+    }
+    """
+    int64_t nokv_coarse_ns() noexcept nogil
+
+cdef inline int follow(object handle, int64_t due_ns) except -1:
+    """Call the handle's `_follow` if the time `due_ns` has come. That is 0 for a handle that does not follow."""
+    if due_ns and nokv_coarse_ns() >= due_ns:
+        lock_now()
+        refuse_inline()
+        handle._follow()
+    return 0
