@@ -6,6 +6,7 @@ Every test runs on each kind of store, blocking and with asyncio. It awaits a re
 import asyncio
 import contextlib
 import inspect
+import multiprocessing
 import threading
 from contextvars import copy_context
 from types import MappingProxyType
@@ -268,6 +269,15 @@ async def test_a_second_handle_of_the_database_is_guarded_and_shares_its_views(d
     assert await contents(spaces[-1]) == {b"k": b"2", b"batch": b""}
 
 
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_process_that_is_forked_inside_a_block_is_not_affected(tmp_path):
+    with nokv.open(tmp_path, shared=True) as db, db.transaction():
+        child = multiprocessing.get_context("fork").Process(target=db.put, args=(b"k", b"child"))
+        child.start()
+        child.join()
+        assert db[b"k"] == b"child"
+
+
 # -- handles of another database --------------------------------------------------------------------------------------
 async def test_the_handles_of_another_database_are_refused(db, spaces, aio, tmp_path):
     async def in_transaction(target, family):
@@ -304,6 +314,21 @@ async def test_the_handles_of_another_database_are_refused(db, spaces, aio, tmp_
                         await result(call(target, family))
         assert await contents(users) == {}
     assert await contents(spaces[-1]) == {b"k": b"1"}
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_the_views_of_a_reader_belong_to_its_directory(tmp_path, shared):
+    with nokv.open(tmp_path / "own", shared=shared, families=["f"]) as db, nokv.open(tmp_path / "other") as other:
+        with nokv.open(tmp_path / "own", read_only=True) as reader:
+            view = reader.family("f").typed(key=str, value=int)
+            db.run(lambda txn: view.within(txn).put("k", 1))
+            with pytest.raises(UsageError, match="cannot be used in"):
+                other.run(lambda txn: view.within(txn).put("k", 2))
+            with reader.snapshot() as snapshot, pytest.raises(UsageError, match="cannot be used in"):
+                other.export_sst(tmp_path / "tables", snapshot=snapshot)
+            with reader.transaction():  # It cannot write, so there is nothing to guard.
+                db.put(b"k", b"")
+        assert db.family("f") == {b"k": db.family("f").typed(key=str, value=int).value_bytes(1)}
 
 
 def test_a_family_from_before_a_reopen_is_found_by_its_name(tmp_path):

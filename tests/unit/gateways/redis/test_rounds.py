@@ -54,7 +54,9 @@ class Client:
         batch, scans = nokv.WriteBatch(), []
         with self.db.snapshot() as snapshot:
             reads = {"get_many": get_many, "scan": scan, "snapshot_ms": lambda: self.now_ms}
-            yield SimpleNamespace(put=batch.put, delete=batch.delete, commit=commit, **reads)
+            yield SimpleNamespace(
+                put=batch.put, delete=batch.delete, commit=commit, outside=contextlib.nullcontext, **reads
+            )
 
 
 @pytest.fixture
