@@ -294,7 +294,8 @@ async def scans_are_checked(t):
         async with txn.scan(**options) as pairs:
             found = await pairs.fetch(taken)
         if between:
-            await between()
+            with txn.outside():
+                await between()
         txn.put(b"c", b"1")
         return found
 
