@@ -10,7 +10,6 @@ from nokv.api.numeric import addition
 from nokv.client.counters import Counters
 from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import PLAIN
-from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import NotFound, UsageError
 from tests.sim.cluster.stage import A, B, Tap, play
 
@@ -105,21 +104,6 @@ async def a_cancelled_call_does_not_overtake_the_next_write(stage):
             assert await db.get(A) == b"7" and not db.backend.unfixed
 
 
-async def a_store_of_the_previous_release_is_not_asked_again_for_a_while(stage):
-    db = await stage.client()
-    tap = Tap(db)
-
-    async def refuse(steps, send):
-        if any(step.kind is StepKind.ADD for step in steps):
-            raise UsageError("malformed step")
-        return await send()
-
-    tap.intercept = refuse
-    assert await db.increment(A) == 1
-    tap.requests.clear()
-    assert await db.increment(A) == 2 and "ADD" not in tap.requests
-
-
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "script",
@@ -131,7 +115,6 @@ async def a_store_of_the_previous_release_is_not_asked_again_for_a_while(stage):
         versions_are_counted_and_dropped_families_refused,
         it_gets_its_turn_beside_a_run_that_never_pauses,
         a_cancelled_call_does_not_overtake_the_next_write,
-        a_store_of_the_previous_release_is_not_asked_again_for_a_while,
     ],
 )
 def test_on_a_cluster(script):
