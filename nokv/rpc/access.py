@@ -18,7 +18,7 @@ from nokv.api.literal import printable
 from nokv.errors import NotAllowed
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.calls import Method
-from nokv.rpc.http2.status import StatusCode
+from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.roles import Role, role_of_units, rule_of
 from nokv.rpc.transport import peer_name
 
@@ -102,7 +102,7 @@ def guarded(call: str, handler: Any) -> Method:
         message = caller.lacks(call, rule.role)
         name, status = control_error_form(NotAllowed(message))
         hint = f"use the --tls-dir that this makes: nokv cert issue CA NAME --role {rule.role}"
-        return context.abort(StatusCode[status], message, (("nokv-error", name), ("nokv-hint", hint)))
+        return context.abort(StatusCode[status], message, (("nokv-error", name), ("nokv-hint", hint), UNPROCESSED))
 
     return replace(method, behavior=checked)
 

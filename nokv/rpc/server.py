@@ -10,7 +10,7 @@ from nokv.rpc.cluster import CLUSTER_KEY, ClusterId
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.metadata import Metadata
 from nokv.rpc.http2.server import Server
-from nokv.rpc.http2.status import StatusCode
+from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.limits import Limits
 from nokv.rpc.roles import Role, rule_of
 
@@ -73,7 +73,7 @@ def open_server(message_bytes_max: int, cluster: ClusterId, limits: Limits | Non
         if not reason:
             return None
         name, status = control_error_form(WrongCluster(reason))
-        return StatusCode[status], reason, (("nokv-error", name),)
+        return StatusCode[status], reason, (("nokv-error", name), UNPROCESSED)
 
     server = _GuardedServer(message_bytes_max=message_bytes_max, refuses=refuses, limits=limits)
     server.request_bytes_max = min(message_bytes_max, REQUEST_BYTES_MAX)
