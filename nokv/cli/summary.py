@@ -79,7 +79,8 @@ def _has_better(summary: Summary, artifacts: Path) -> bool:
     if not earlier.get("ok") or os.path.realpath(earlier.get("workdir", "")) != os.path.realpath(now["workdir"]):
         return False
     # The new summary adds nothing if its run has failed, has no digest of the data, or is the recorded run itself.
-    return not now["ok"] or "digest_before" not in now or earlier.get("started_at") == now["started_at"]
+    is_same = earlier.get("started_at") == now["started_at"] and len(now["stages"]) <= len(earlier.get("stages", ()))
+    return not now["ok"] or "digest_before" not in now or is_same
 
 
 def summary_text(summary: Summary) -> str:

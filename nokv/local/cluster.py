@@ -199,7 +199,7 @@ class Promotion:
     workdir: str
     replicas: int
     pinned_ts: int = 0  # the timestamp at which the replicas are compared with the original
-    report: RunReport | None = None  # set once the replicas have been verified
+    report: RunReport | None = None  # the summary of all runs so far
     leaves: bool = False  # True once the source's store has been verified and may be removed
     finished: bool = False
 

@@ -24,7 +24,7 @@ import operator
 import os
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -54,7 +54,7 @@ from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
-from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
+from nokv.errors import InvariantError, NoKVError, NotTrusted, PreconditionFailed, RetryError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord, ProcessSpec, Promotion
 from nokv.local.promote.destination import choose_stores
 from nokv.local.promote.goal import (
@@ -143,6 +143,7 @@ class MigrationRun:
         """True for the demo, whose cluster is stopped after any error, and is never resumed."""
         self._operator: Admin | None = None  # the caller's, from `_load` on
         self._supervisor: Supervisor | None = None
+        self._owns_record = False  # True while this run holds the lock, and its summary includes the earlier runs
         self._pin = AsyncExitStack()  # keeps the promoted versions from garbage collection, from `serve` until `verify`
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
@@ -197,8 +198,12 @@ class MigrationRun:
                         yield
             except BaseException as error:
                 with self.host.uninterrupted():
+                    with suppress(NoKVError, OSError):  # This adds only the time, and must not hide the error.
+                        self._record_stages()
                     self._clean_up_after(error)
                 raise
+            finally:
+                self._owns_record = False
 
     @contextmanager
     def supervised(self) -> Iterator[Supervisor]:
@@ -236,6 +241,12 @@ class MigrationRun:
         with self.summary.stage(name, title) as details:
             yield details
             self.failpoints.hit(name)
+        self._record_stages()
+
+    def _record_stages(self) -> None:
+        """Keep the summary so far for a run that resumes this one, even if this process is killed."""
+        if self._owns_record and not self._promotion.finished:
+            self._record(replace(self._promotion, report=self.summary.achieved()))
 
     @contextmanager
     def _naming_the_way_back(self) -> Iterator[None]:
@@ -418,10 +429,9 @@ class MigrationRun:
         # description is that of a promotion which was rolled back.
         placed = replicas if 0 < placed_replicas(cluster) < self.goal.replicas else None
         self.host.grow(cluster, stores=replicas, replicas=placed, is_private=self._needs_authority())
-        if promotion.report is not None and "digest_before" in promotion.report:
-            self.summary.facts["digest_before"] = promotion.report["digest_before"]
-        if promotion.report is not None and promotion.leaves:
-            self.summary.recall(promotion.report, continues=True)
+        if promotion.report is not None:
+            self.summary.resume(promotion.report)
+        self._owns_record = not self.is_disposable
 
     async def _start(self) -> None:
         """Run the stages `control`, `serve` and `stores`."""
@@ -463,7 +473,7 @@ class MigrationRun:
         else:  # The region may have other voters already, and then needs their stores.
             await self._start_processes(cluster.role("store"))
         leader, region = await self.retrying(self._first_region)
-        self.summary.facts["membership_before"] = membership(region)
+        self.summary.facts.setdefault("membership_before", membership(region))
         await self.retrying(lambda: self.host.read_families(self.admin, cluster.client_tls_dir))
         tls = ", tls_dir=..." if cluster.client_tls_dir and not cluster.is_private else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
@@ -569,6 +579,7 @@ class MigrationRun:
     async def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
         """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
         facts = self.summary.facts
+        facts.pop("client_digest", None)  # That of an earlier verification may not hold any more.
         with self._stage("verify", "compare every key on every replica") as details:
             workdir, files = str(self.workdir), self.host.files
             with open_original(workdir, files) if has_original(workdir, files) else nullcontext() as original:

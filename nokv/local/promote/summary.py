@@ -37,8 +37,8 @@ class Summary:
         self._recalled: RunReport | None = None  # the report of an earlier run that this one only repeats
         self._most_done = 0  # the highest count of the current work, which a retry does not raise
         self._advanced = self._monotonic()  # when a stage last began, or that count rose
-        self.started = time.time()
-        self._begun = self._monotonic()
+        self._started_at = _now_text()
+        self._begun = self._monotonic()  # moved back by the duration of the runs that this one continues
         self.stages: list[StageRow] = []
         self.facts: RunFacts = {}
         self.error = ""
@@ -91,12 +91,28 @@ class Summary:
         """Return the time since a stage has begun or advanced. Work that is only repeated does not count."""
         return self._monotonic() - self._advanced
 
-    def recall(self, report: RunReport, *, continues: bool = False) -> None:
-        """Take over the stages and facts of an earlier run. Unless this one `continues` it, its times stay too."""
+    def recall(self, report: RunReport) -> None:
+        """Become the summary of a finished run, which this one only repeats."""
+        self._take_over(report)
+        self._recalled = report
+
+    def resume(self, report: RunReport) -> None:
+        """Continue the summary of the earlier runs. The stage `resume` separates theirs from those of this one."""
+        self._take_over(report)
+        title = "continue the earlier run"
+        details: dict[str, object] = {"at": self._started_at}
+        self.stages.append({"name": "resume", "title": title, "ok": True, "duration_s": 0.0, "details": details})
+        self._started_at = report["started_at"]
+        self._begun -= report["duration_s"]
+
+    def _take_over(self, report: RunReport) -> None:
         self.stages = list(report["stages"])
         facts = {name: value for name, value in report.items() if name in RunFacts.__annotations__}
         self.facts.update(cast(RunFacts, facts))
-        self._recalled = None if continues else report
+
+    def achieved(self) -> RunReport:
+        """Return the report for `resume`. It leaves out a stage that has failed, because the next run repeats that."""
+        return {**self.as_dict(), "stages": [stage for stage in self.stages if stage["ok"]]}
 
     @property
     def ok(self) -> bool:
@@ -109,11 +125,15 @@ class Summary:
             "title": self.title,
             "ok": self.ok,
             "error": self.error,
-            "started_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.started)),
+            "started_at": self._started_at,
             "duration_s": round(self._monotonic() - self._begun, 3),
             **self.facts,
             "stages": list(self.stages),
         }
+
+
+def _now_text() -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
 
 def _describe(error: BaseException) -> str:

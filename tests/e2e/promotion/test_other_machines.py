@@ -124,6 +124,8 @@ def test_a_move_survives_a_kill_in_every_stage(move: list[str]) -> None:
 
     summary = Path("artifacts/migration/summary.json").read_text()
     assert json.loads(summary)["ok"] and json.loads(summary)["digest_before"] == digest
+    stages = {stage["name"] for stage in json.loads(summary)["stages"]}  # Each was finished by another run.
+    assert stages >= {"serve", "resume", "expand", "verify", "leave"}
     assert [store["id"] for store in json.loads(ok("stores", *cluster, "--json"))["stores"]] == [1, 2, 3]
     assert not LocalCluster.load("data.cluster").records
     with nokv.connect(to, tls_dir="ca/app", timeout_s=60) as db:

@@ -34,6 +34,30 @@ def test_summary(tmp_path: Path) -> None:
     assert sorted(p.name for p in (tmp_path / "out").iterdir()) == ["summary.json", "summary.txt"]
 
 
+def test_a_resumed_run_continues_the_stages_and_the_time(tmp_path: Path) -> None:
+    now = [0.0]
+    first = Summary("a run", monotonic=lambda: now[0])
+    first.facts.update(workdir="data", digest_before="d")
+    with first.stage("one", "first"):
+        now[0] += 5
+    write_summary(first, tmp_path)
+    with pytest.raises(KeyboardInterrupt), first.stage("two", "second"):
+        now[0] += 60
+        raise KeyboardInterrupt
+    earlier = first.achieved()
+
+    now[0] += 1000
+    second = Summary("a run", monotonic=lambda: now[0])
+    second.is_repeated = True
+    second.resume(earlier)
+    with second.stage("two", "second"):
+        now[0] += 2
+    assert write_summary(second, tmp_path)
+    found = json.loads((tmp_path / "summary.json").read_text())
+    assert [stage["name"] for stage in found["stages"]] == ["one", "resume", "two"]
+    assert (found["ok"], found["duration_s"], found["started_at"]) == (True, 67, earlier["started_at"])
+
+
 def test_the_content_digest_is_that_of_the_format_page() -> None:
     pairs = [(b"a", b"1"), (b"bb", b"")]
     expected = hashlib.sha256(b"\0\0\0\1a\0\0\0\0011\0\0\0\2bb\0\0\0\0").hexdigest()
