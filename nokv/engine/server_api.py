@@ -87,6 +87,14 @@ def outline(db: DB, ranges: FamilyRanges, pieces: int = 1, *, quick: bool = Fals
     return db._outline(ranges, pieces, quick=quick)
 
 
+def unflushed_size(db: DB, family: str, start: bytes | None, end: bytes | None) -> tuple[int, int]:
+    """Estimate the number of keys and the bytes that the memtables have in this range. `outline` leaves those out."""
+    view = db._view
+    low, high = size_estimates.engine_bounds(db._versions.families[family], start, end)
+    estimates = [mem.estimate(low, high) for mem in (view.mem, *view.immutables)]
+    return sum(keys for keys, _ in estimates), sum(size for _, size in estimates)
+
+
 def has_entries(db: DB, ranges: FamilyRanges) -> bool:
     """Return True if these ranges have a value, a range delete, or a delete in a table.
 

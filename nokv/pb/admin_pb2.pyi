@@ -16,7 +16,7 @@ class RegionStatusRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class RegionStatusResponse(_message.Message):
-    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "operations_per_s")
+    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "operations_per_s", "activity")
     HOSTED_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     LOCAL_PEER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -33,6 +33,7 @@ class RegionStatusResponse(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MERGED_INTO_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     hosted: bool
     region: _meta_pb2.Region
     local_peer_id: int
@@ -49,7 +50,20 @@ class RegionStatusResponse(_message.Message):
     keys: int
     merged_into: int
     operations_per_s: int
-    def __init__(self, hosted: _Optional[bool] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., operations_per_s: _Optional[int] = ...) -> None: ...
+    activity: RegionActivity
+    def __init__(self, hosted: _Optional[bool] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., activity: _Optional[_Union[RegionActivity, _Mapping]] = ...) -> None: ...
+
+class RegionActivity(_message.Message):
+    __slots__ = ("reads_per_s", "writes_per_s", "unflushed_bytes", "unflushed_keys")
+    READS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    WRITES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    UNFLUSHED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    UNFLUSHED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    reads_per_s: int
+    writes_per_s: int
+    unflushed_bytes: int
+    unflushed_keys: int
+    def __init__(self, reads_per_s: _Optional[int] = ..., writes_per_s: _Optional[int] = ..., unflushed_bytes: _Optional[int] = ..., unflushed_keys: _Optional[int] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
     __slots__ = ("peer_id", "state", "match_index", "next_index", "learner", "active")

@@ -114,6 +114,7 @@ cdef enum:
     GROW_AHEAD = 8                  # a growth prefetches the node this many slots ahead
     RANGE_BYTES = 128               # counted for each range delete, in addition to its keys
     SORT_ON_STACK = 16              # up to this many pending keys are sorted without an allocation
+    ESTIMATE_NODES = 256            # an estimate rests on at least this many keys, which gives an error of about 6 %
     PASS_NODES = 1024               # a walk without the GIL yields the processor after this many nodes
 
 cdef uint64_t SLOTS_FIRST = 2048        # the size of the smallest hash index
@@ -243,6 +244,9 @@ cdef void _forget_unseen(Table* t, Entry* entry, uint64_t newer, uint64_t newest
             t.entries -= 1
             t.deletes -= kind_of(older.packed) == KIND_DELETE
         older = entry_older(entry)
+
+cdef inline bint _is_below(Node* node, bytes prefix) noexcept:
+    return compare_bytes(node_key(node), node_key_size(node), <const uint8_t*>prefix, len(prefix)) < 0
 
 cdef int _random_height(Table* t) noexcept nogil:
     """Draw the height of a new node with xorshift64. Each further level has a probability of one in four."""
@@ -759,6 +763,30 @@ cdef class MemTable:
         finally:
             c.ops.destroy(c)
         return entries
+
+    def estimate(self, bytes low not None, bytes high not None):
+        """Estimate the number of keys in [low, high), and their bytes with their newest values. The bounds are prefixes.
+
+        Each level of the skiplist is a random quarter of the one below it. The highest level that has ESTIMATE_NODES in the range
+        stands for all keys, so the work does not grow with their number, and a small range is counted exactly."""
+        cdef Node* before = self.t.head
+        cdef Node* node
+        cdef uint64_t count = 0, size = 0
+        cdef int level = 0
+        self.settle()
+        for level in range(self.t.height - 1, -1, -1):
+            node = node_next(before, level)
+            while node != NULL and _is_below(node, low):
+                before = node
+                node = node_next(node, level)
+            count = size = 0
+            while node != NULL and _is_below(node, high):
+                count += 1
+                size += node_key_size(node) + node.newest.value_size
+                node = node_next(node, level)
+            if count >= ESTIMATE_NODES:
+                break
+        return count << (2 * level), size << (2 * level)
 
     def check(self):
         """Raise InvariantError unless the skiplist, the hash index and the counts agree. This links no key, and is for tests."""

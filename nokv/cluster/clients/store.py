@@ -46,6 +46,9 @@ class RegionStatus:
     used_bytes: int = 0
     keys: int = 0
     merged_into: int = 0  # the id of the region that has absorbed this one, or 0
+    load: tuple[int, int] | None = None  # (reads, writes) per second; None from a follower, and from release 0.10.0
+    unflushed_bytes: int = 0  # This and the next are what `used_bytes` and `keys` leave out. Only a leader has them.
+    unflushed_keys: int = 0
 
     @property
     def is_leader(self) -> bool:
@@ -95,6 +98,9 @@ class StoreCalls:
             used_bytes=answer.used_bytes,
             keys=answer.keys,
             merged_into=answer.merged_into,
+            load=(answer.activity.reads_per_s, answer.activity.writes_per_s) if answer.HasField("activity") else None,
+            unflushed_bytes=answer.activity.unflushed_bytes,
+            unflushed_keys=answer.activity.unflushed_keys,
         )
 
     async def region_status_message(self, region_id: int) -> admin_pb2.RegionStatusResponse:

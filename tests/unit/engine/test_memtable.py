@@ -339,3 +339,13 @@ def test_sequences_must_rise() -> None:
     table.insert(2, PUT, b"k", b"v")
     with pytest.raises(ValueError, match="rise"):
         table.insert(2, PUT, b"k", b"v")
+
+
+@pytest.mark.parametrize("count", [0, 1, 200, 30_000])
+def test_an_estimate_is_exact_for_few_keys_and_close_for_many(count: int) -> None:
+    table = MemTable()
+    for sequence, number in enumerate(random.Random(1).sample(range(3 * count), 3 * count), 1):
+        table.insert(sequence, 1, b"%06d" % number, b"four")
+    keys, size = table.estimate(b"%06d" % count, b"%06d" % (2 * count))
+    assert keys == pytest.approx(count, rel=0.2 if count > 200 else 0) and size == 10 * keys
+    table.check()

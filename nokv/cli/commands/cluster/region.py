@@ -10,7 +10,7 @@ from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_opti
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import notation_options
 from nokv.cli.options import wait_option
-from nokv.cli.output import bound, counted, emit, output_option
+from nokv.cli.output import bound, counted, emit, output_option, raw_key_text, size_text
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
 from nokv.cli.target import POSITIVE, Target, cluster_options, current_admin
@@ -225,10 +225,11 @@ def show(coordinators: list[str], region_id: int, output: str) -> None:
 
 def _show_text(row: RegionRow) -> str:
     epoch, leader = row["epoch"], row["leader"]
+    start, end = (raw_key_text(key) if key else "-" for key in (row["start_key"], row["end_key"]))  # never shortened
     lines = [
         f"region  {row['id']}, {row['state']}",
-        f"range   [{bound(row['start_key'])}, {bound(row['end_key'])})",
-        f"size    about {row['used_bytes'] / 1e6:,.1f} MB, {row['keys']:,} keys",
+        f"range   [{start}, {end})",
+        f"size    about {size_text(row['used_bytes'])}, {row['keys']:,} keys",
         f"load    about {row['reads_per_s']:,} reads and {row['writes_per_s']:,} writes a second",
         f"epoch   {epoch['conf_version']}.{epoch['version']}",
         f"leader  {'peer {peer_id} on store {store_id}'.format(**leader) if leader else 'none'}",

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import split_versioned_key
-from nokv.cluster.mvcc import FAMILY_WRITE, MVCC_FAMILIES
+from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MVCC_FAMILIES
 from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.raftstore.data.views import promoted_data, region_ranges
 from nokv.cluster.raftstore.plans.split import divides
@@ -21,7 +21,7 @@ from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import Region
 
-__all__ = ["RegionSize", "middle_key", "region_size", "user_key"]
+__all__ = ["RegionSize", "middle_key", "region_size", "unflushed_size", "user_key"]
 
 GROUP_BYTES = 8
 """An encoded key consists of groups of this size. Each is followed by a byte that is 0xFF minus its padding."""
@@ -48,6 +48,17 @@ def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:
     A quick estimate relies on the other calls, such as those of `RegionSizes`, to have located the large values."""
     pieces = server_api.outline(db, region_ranges(db, region), quick=quick)
     return RegionSize(sum(piece.size for piece in pieces), round(sum(piece.entries for piece in pieces)))
+
+
+def unflushed_size(db: DB, region: Region) -> RegionSize:
+    """Estimate the data of a region that `region_size` leaves out because it is only in memory. This reads no file."""
+    keys = used_bytes = 0
+    for family, start, end in region_ranges(db, region):
+        if family != FAMILY_LOCK:
+            entries, size = server_api.unflushed_size(db, family, start, end)
+            used_bytes += size
+            keys += 0 if family == FAMILY_DEFAULT else entries  # A long value has its key in another family too.
+    return RegionSize(used_bytes, keys)
 
 
 def middle_key(db: DB, region: Region, share: float = 0.5) -> bytes:

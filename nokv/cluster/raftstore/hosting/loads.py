@@ -58,6 +58,10 @@ class RegionLoads:
         """Return the load of a region as it is reported to the coordinators."""
         return self._reported.get(region_id, IDLE)
 
+    def measured(self, region_id: int) -> RegionLoad:
+        """Return the load of a region for an operator. It has no steps, and is 0 only if the region is unused."""
+        return RegionLoad(*(max(round(rate), 1) if rate else 0 for rate in self._rates.get(region_id, IDLE)))
+
     def total(self) -> int:
         """Return the operations per second of all regions together. Unlike `of`, this does not change in steps."""
         return round(sum(map(sum, self._rates.values())))
@@ -136,7 +140,7 @@ class ProcessorUse:
 def _smooth(before: float, now: float) -> float:
     """Return the mean of the previous and the current rate.
 
-    A rate below 1 becomes 0, so an unused region turns idle.
+    Without new requests, a rate below 1 becomes 0, so an unused region turns idle.
     """
     rate = (before + max(now, 0.0)) / 2
-    return rate if rate >= 1 else 0.0
+    return rate if rate >= 1 or now > 0 else 0.0

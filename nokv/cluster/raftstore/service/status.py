@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any
 
 from nokv.cluster.raftstore.control.link import ControlLink
-from nokv.cluster.raftstore.data.sizes import region_size
+from nokv.cluster.raftstore.data.sizes import region_size, unflushed_size
 from nokv.cluster.raftstore.operations.runner import OperationRunner
 from nokv.cluster.raftstore.replica.leadership import members_seen_by
 from nokv.cluster.raftstore.store import RegionStore
@@ -58,6 +58,10 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
         keys=size.keys,
         operations_per_s=sum(store.loads.of(region_id)),
     )
+    if leader is not None and leader.peer_id == peer.peer_id:
+        activity = response.activity
+        activity.reads_per_s, activity.writes_per_s = store.loads.measured(region_id)
+        activity.unflushed_bytes, activity.unflushed_keys = unflushed_size(store.storage.db, peer.region)
     active = {member.peer_id: member.active for member in members_seen_by(peer)}
     for peer_id, progress in status.progress.items():
         response.progress.add(

@@ -51,6 +51,17 @@ class LoadedStore:
         return self.loads.of(1)
 
 
+@pytest.mark.parametrize("rate", [1, 2, 9, 1_000])
+def test_an_operator_sees_a_rate_without_steps(rate: int) -> None:
+    store = LoadedStore()
+    for _ in range(14):
+        store.second(writes=rate)
+    assert store.loads.measured(1) == RegionLoad(0, rate)
+    for _ in range(12):
+        store.second()
+    assert store.loads.measured(1) == IDLE
+
+
 def test_a_steady_load_is_told_and_then_no_news() -> None:
     store = LoadedStore()
     assert store.second() == IDLE and store.loads.changes == 0
