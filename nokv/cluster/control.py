@@ -21,6 +21,7 @@ from nokv.rpc.region import Peer, Region, Store
 __all__ = [
     "FORMATS",
     "NEWEST_FORMAT",
+    "NO_TIMESTAMPS",
     "PREVIOUS_RELEASE",
     "STORE_SILENT_MS",
     "CatchUpProgress",
@@ -39,6 +40,8 @@ __all__ = [
     "no_way_back",
 ]
 
+NO_TIMESTAMPS = "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
+"""The problem that every store reports while the cluster has no lease holder."""
 STORE_SILENT_MS = 5_000
 """A store counts as running until no coordinator has had a heartbeat from it for this long."""
 

@@ -5,8 +5,9 @@ In a *site*, which `nokv cluster init` has prepared, machine N has the folder no
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from nokv.admin.maintenance import health
 from nokv.admin.maintenance.conversion import is_conversion
@@ -14,9 +15,16 @@ from nokv.api.hints import Hint, Needs
 from nokv.cluster.coordinator.placement import host_of
 
 if TYPE_CHECKING:
-    from nokv.admin.maintenance.reports import RootRow, StoreRow
+    from nokv.admin.maintenance.reports import Health, Overview, RootRow, StoreRow
 
-__all__ = ["RECOVER_MACHINE", "RESTORE_SITE", "for_machines", "for_site"]
+    type Servers = Health | Overview
+
+__all__ = ["RECOVER_MACHINE", "RESTORE_SITE", "SOURCE_STORE_MIN", "SiteNames", "for_machines", "for_site", "recover_on"]
+
+SOURCE_STORE_MIN = 100
+"""The stores of moved directories have this id or higher ones, and are no machines of the site."""
+NAMED_MAX = 3
+"""Maximum number of further machines that a note names."""
 
 START_MACHINE = Hint(
     "cluster up --db FOLDER",
@@ -71,6 +79,29 @@ _IN_A_SITE = {
     health.RECREATE_REGIONS.words: RECREATE_ON_MACHINE,
     health.RESTORE.words: RESTORE_SITE,
 }
+_ONLY_SHOW = {("regions",), ("lease",), ("root", "status"), ("root", "log")}
+
+
+@dataclass(frozen=True, slots=True)
+class SiteNames:
+    """The names that a folder of a site knows, beyond those in the status."""
+
+    site: str = ""
+    """The path of the site, or "" if the folder has been copied out of it."""
+    hosts: Mapping[int, str] = field(default_factory=dict)
+    """The host of each machine, by its number."""
+    paths: Mapping[int, str] = field(default_factory=dict)
+    """The path of the folder itself by its machine's number, if it is in use on this machine."""
+
+    def is_machine(self, number: int) -> bool:
+        return number < SOURCE_STORE_MIN or number in self.hosts
+
+    def folder(self, number: int) -> str:
+        return self.paths.get(number, f"node-{number}")
+
+    def number_of(self, host: str) -> int:
+        """Return the number of the latest machine with this host, or 0."""
+        return max((number for number, known in self.hosts.items() if known == host), default=0)
 
 
 def for_machines(hints: Iterable[Hint]) -> list[Hint]:
@@ -84,27 +115,120 @@ def for_machines(hints: Iterable[Hint]) -> list[Hint]:
     return advice
 
 
-def for_site(hints: Iterable[Hint], roots: Sequence[RootRow], stores: Sequence[StoreRow]) -> list[Hint]:
-    """Return the advice for a site, whose meta-roots and stores have these rows in the status."""
-    servers: list[RootRow | StoreRow] = [*roots, *stores]
-    running = {host_of(server["address"]): server["id"] for server in servers if server["state"] == "up"}
-    advice = []
+def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames) -> list[Hint]:
+    """Return the advice for a site, whose servers and regions have these rows in the status."""
+    servers: list[RootRow | StoreRow] = [*status["meta_roots"], *status["stores"]]
+    machines = [server for server in servers if names.is_machine(server["id"])]
+    names = replace(names, hosts={**names.hosts, **{one["id"]: host_of(one["address"]) for one in machines}})
+    running = {server["id"] for server in machines if server["state"] == "up"}
+
+    # One command starts all machines that are down, so that the advice for their loss stays near the top.
+    hints = list(hints)
+    silent = [_server_of(hint, names) for hint in hints if hint.note == health.START_IT]
+    down = sorted({server.host for server in silent if server.host and server.number not in running})
+    # A machine can be replaced only while the meta-roots have a leader.
+    can_change = not status["meta_roots"] or any(root["leads"] for root in status["meta_roots"])
+
+    advice: list[Hint] = []
     for hint in hints:
         if hint.note == health.START_IT:
-            advice.append(_start(hint, running))
+            server = _server_of(hint, names)
+            advice.append(_start_server(server, names) if server.number in running else _start_machines(down, names))
         elif hint.condition == health.IF_LOST and not is_conversion(hint):
-            advice.append(REPLACE_MACHINE)
-        elif hint.condition != health.IF_RETIRED:  # In a site, a coordinator leaves only with its machine.
-            advice.append(_IN_A_SITE.get(hint.words, hint))
-    return advice
+            host = names.hosts.get(int(hint.words[-1]))
+            advice += [_replace_machine(host, names) if host else hint] if can_change else []
+        elif hint.condition == health.IF_RETIRED:
+            # In a site, a coordinator leaves only with its machine. The rooted log may have no record of that machine.
+            unknown = set(down) - {host_of(server["address"]) for server in servers}
+            advice += [_replace_machine(host, names) for host in sorted(unknown) if can_change]
+        else:
+            advice.append(_with_names(_IN_A_SITE.get(hint.words, hint), names, _survivors(status, running)))
+    return _actions_first(advice)
 
 
-def _start(hint: Hint, running: dict[str, int]) -> Hint:
-    """Return the command that starts a silent server. `running` maps the hosts with a live one to their numbers."""
-    command, _option, name = hint.words[:3]  # The name is a coordinator's address, or another server's id.
-    for host, number in running.items():
-        if name == str(number) or (command == "coordinator" and host_of(name) == host):
-            role = "store" if command == "serve" else command
-            note = f"on {host}; if it does not stay up, read its log there"
-            return Hint("cluster start {}-{} --db node-{}", role, number, number, needs=Needs.NOTHING, note=note)
-    return START_MACHINE
+def recover_on(numbers: Sequence[int], names: SiteNames, hint: Hint = RECOVER_MACHINE) -> Hint:
+    """Return a `cluster recover` for the first of these machines. Its note names the others."""
+    if not numbers:
+        return hint
+    first, *others = numbers
+    note = f"on {names.hosts[first]}{_likewise(others, names, 'then')}"
+    note += "" if hint.note == RECOVER_MACHINE.note else f"; {hint.note}"
+    return _filled(hint, {"FOLDER": names.folder(first)}, note)
+
+
+class _Server(NamedTuple):
+    """A server that does not answer. `number` is that of its machine, or 0 if that is unknown."""
+
+    role: str
+    number: int
+    host: str
+
+
+def _server_of(start: Hint, names: SiteNames) -> _Server:
+    """Return the server that a hint starts. It names a coordinator by its address, and any other server by its id."""
+    command, _option, name = start.words[:3]
+    if command == "coordinator":
+        return _Server(command, names.number_of(host_of(name)), host_of(name))
+    return _Server("store" if command == "serve" else command, int(name), names.hosts.get(int(name), ""))
+
+
+def _start_server(server: _Server, names: SiteNames) -> Hint:
+    note = f"on {server.host}; if it does not stay up, read its log there"
+    name = f"{server.role}-{server.number}"
+    return Hint("cluster start {} --db {}", name, names.folder(server.number), needs=Needs.NOTHING, note=note)
+
+
+def _start_machines(hosts: Sequence[str], names: SiteNames) -> Hint:
+    numbers = sorted(filter(None, map(names.number_of, hosts)))
+    if not numbers:
+        return START_MACHINE
+    first, *others = numbers
+    note = f"on {names.hosts[first]}{_likewise(others, names, 'and')}; if it runs, read the logs there"
+    return _filled(START_MACHINE, {"FOLDER": names.folder(first)}, note)
+
+
+def _likewise(numbers: Sequence[int], names: SiteNames, conjunction: str) -> str:
+    """Return the words of a note that repeat a command on these machines, or "" if there are none."""
+    places = [f"{names.folder(number)} on {names.hosts[number]}" for number in numbers[:NAMED_MAX]]
+    places += [f"{len(numbers) - NAMED_MAX:,} more"] if len(numbers) > NAMED_MAX else []
+    return f", {conjunction} with {' and '.join(places)}" if places else ""
+
+
+def _replace_machine(host: str, names: SiteNames) -> Hint:
+    return _with_names(_filled(REPLACE_MACHINE, {"HOST": host}, REPLACE_MACHINE.note), names, survivors=())
+
+
+def _survivors(status: Servers, running: Set[int]) -> list[int]:
+    """Return the running machines that a recovery needs, in the order in which it takes them.
+
+    These are the ones with the log of meta-roots that have no leader, and those with replicas of regions that have no
+    majority. If there are none, any machine will do.
+    """
+    roots = status["meta_roots"]
+    voting = [] if any(root["leads"] for root in roots) else [root["id"] for root in roots if root["votes"]]
+    lost = (region for region in status["regions"] if not region["majority"])
+    holding = sorted({peer["store_id"] for region in lost for peer in region["peers"] if peer["there"]})
+    return [number for number in dict.fromkeys([*voting, *holding]) if number in running] or sorted(running)
+
+
+def _with_names(hint: Hint, names: SiteNames, survivors: Sequence[int]) -> Hint:
+    """Fill in the folder of a recovery, or the site's own folder if that is known."""
+    if hint.words[:2] == RECOVER_MACHINE.words[:2]:
+        return recover_on(survivors, names, hint)
+    if "SITE" not in hint.words:
+        return hint
+    if names.site:
+        return _filled(hint, {"SITE": names.site}, hint.note)
+    return _filled(hint, {}, "; ".join(filter(None, [hint.note, "SITE is the folder that `cluster init` has filled"])))
+
+
+def _filled(hint: Hint, values: Mapping[str, str], note: str) -> Hint:
+    """Return the hint with values for some of its placeholders, and with another note."""
+    words = [values.get(word, word) for word in hint.words]
+    condition, loses_data = hint.condition, hint.loses_data
+    return Hint("{} " * len(words), *words, needs=hint.needs, condition=condition, note=note, loses_data=loses_data)
+
+
+def _actions_first(hints: list[Hint]) -> list[Hint]:
+    """Move the commands that only show details behind those that change something."""
+    return sorted(hints, key=lambda hint: hint.words in _ONLY_SHOW or hint.words[0] == "execution")

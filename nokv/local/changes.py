@@ -22,17 +22,18 @@ from nokv.admin.maintenance.repair import Goal, check_repair, repair
 from nokv.admin.maintenance.root_members import change_member, members_now
 from nokv.api.hints import Hint, Needs
 from nokv.client.routing.coordinators import REFRESH_S
+from nokv.cluster.metaroot.events import StoreJoined, StoreLeft
 from nokv.errors import NoKVError, NotFound, NotTrusted, PreconditionFailed, Unavailable, UsageError
+from nokv.local.advice import SOURCE_STORE_MIN
 from nokv.local.cluster import Machine
+from nokv.local.machine import join_address
 from nokv.local.plan import REPLICAS
 from nokv.local.ports import SiteFolders
-from nokv.local.site import FORMAT, META_ROOTS, TOPOLOGY_FILE, Node, Site, edit_site
+from nokv.local.site import FORMAT, META_ROOTS, STORE_PORT, TOPOLOGY_FILE, Node, Site, edit_site
+from nokv.rpc.region import Store
 from nokv.rpc.tls import split_address
 
 __all__ = ["SiteChange", "SiteGoal", "change_site", "has_store", "root_answers", "site_of_cluster"]
-
-SOURCE_STORE_MIN = 100
-"""The stores of moved directories have this id or higher ones, and are no machines of the site."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -288,9 +289,16 @@ async def _empty_store(admin: Admin, site: Site, node: Node) -> None:
 
 async def _retire_store(admin: Admin, node: Node) -> None:
     """Remove the empty store even if it runs. Its machine then stops by itself. Raises NotYet until it is gone."""
-    if has_store(state := await admin.state(), node):
-        await publish_departure(admin, state, node.machine.number)
-        raise NotYet(f"store {node.machine.number} has not left yet")
+    state, number = await admin.state(), node.machine.number
+    if has_store(state, node):
+        await publish_departure(admin, state, number)
+    elif number not in state.stores:
+        # A rebuilt log may never have known it. Only this record tells the copies of the folders that it has left.
+        store = Store(number, join_address(node.machine.host, STORE_PORT))
+        await admin.coordinator(state.holder).publish_all([StoreJoined(store), StoreLeft(number)])
+    else:
+        return
+    raise NotYet(f"store {number} has not left yet")
 
 
 async def _outdated_machines(admin: Admin, site: Site) -> list[Node]:

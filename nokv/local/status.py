@@ -7,6 +7,7 @@ part of a cluster on several machines. Such a cluster is a *site* if `nokv clust
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
@@ -16,13 +17,15 @@ from nokv.admin.maintenance.health import IF_RETIRED, disruptions
 from nokv.admin.maintenance.reports import Health
 from nokv.admin.maintenance.views import cluster
 from nokv.api.hints import Hint, Needs, Target, aimed
-from nokv.errors import NotTrusted, Unavailable
-from nokv.local.advice import RECOVER_MACHINE, RESTORE_SITE, for_machines, for_site
-from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord
+from nokv.cluster.coordinator.placement import host_of
+from nokv.errors import NoKVError, NotTrusted, Unavailable
+from nokv.local.advice import RESTORE_SITE, SiteNames, for_machines, for_site, recover_on
+from nokv.local.cluster import DASHBOARD, START_ORDER, LocalCluster, ProcessRecord
 from nokv.local.departures import departed
 from nokv.local.readiness import connect_error
 from nokv.local.reports import ClusterStatus
-from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
+from nokv.local.site import load_site
+from nokv.rpc.folder import OWN_FOLDER, SITE_FILE, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 
 __all__ = ["cluster_status", "folder_status", "settled_status"]
@@ -82,12 +85,14 @@ async def folder_status(
             folder = SiteFolder(local.directory, local.outside.coordinators)
             hint = f"start the machines. {folder.silence_hint}. After a loss: {RESTORE_SITE}"
             if isinstance(error, NoMetaRoot):  # A machine is left, and may have the data.
-                hint = f"start the other machines. After a loss: {RECOVER_MACHINE}"
+                names = _site_names(local)
+                number = names.number_of(host_of(error.coordinator))
+                hint = f"start the other machines. After a loss: {recover_on([number] if number else [], names)}"
             raise Unavailable(str(error), hint=hint) from None
         payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
         if local.promotion is None:  # A directory that has joined does not know how the other machines are run.
             if local.outside.tls_dir == OWN_FOLDER:
-                payload["next"] = aimed(for_site(payload["next"], payload["meta_roots"], payload["stores"]), target)
+                payload["next"] = aimed(for_site(payload["next"], overview, _site_names(local)), target)
             else:
                 payload["next"] = aimed(for_machines(payload["next"]), target)
     elif local.role("coordinator"):
@@ -110,22 +115,51 @@ async def folder_status(
 
     # 3. Starting or stopping this folder's processes comes before any advice of the cluster.
     states = {record.name: record.state for record in members}
-    runs = "running" in states.values()
+    runs = any(record.role != DASHBOARD and states[record.name] == "running" for record in members)
+    start_all = Hint("cluster up --detach", needs=Needs.FOLDER, target=target)
     advice = payload.get("next", [])
     if local.machine is not None and read_members(local.directory).standing is Standing.LEFT:
         if runs:  # The machine has left its cluster, so its processes only have to be stopped.
             advice = [Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")]
     elif runs:
-        down = [record.name for record in members if states[record.name] != "running" and _is_missed(record, payload)]
-        starts = aimed((Hint("cluster start {}", name, needs=Needs.FOLDER) for name in down), target)
+        down = [record for record in members if states[record.name] != "running" and _is_missed(record, payload)]
+        down.sort(key=lambda record: (*START_ORDER, DASHBOARD).index(record.role))
+        starts = aimed((Hint("cluster start {}", record.name, needs=Needs.FOLDER) for record in down), target)
+        if _must_start_together(members, down):
+            starts = [start_all]
         if starts:  # If a process cannot start any more, nothing serves until the cluster is converted without it.
             advice = [*starts, *filter(is_conversion, advice), *aimed(_retirement(local), target)]
     elif states or local.outside is None:  # A client's folder has nothing to start.
-        advice = [Hint("cluster up --detach", needs=Needs.FOLDER, target=target)]
+        advice = [start_all]
         if local.outside is None:
-            payload["problems"] = ["no process of this cluster runs"]
+            exception = ", except for its dashboard" if "running" in states.values() else ""
+            payload["problems"] = [f"no process of this cluster runs{exception}"]
     payload["next"] = advice
     return payload
+
+
+def _site_names(local: LocalCluster) -> SiteNames:
+    """Return the names of the site and its machines, as far as this folder of it knows them."""
+    hosts = {number: host_of(address) for number, address in read_members(local.directory).meta_roots.items()}
+    site = local.directory.parent
+    is_inside = (site / SITE_FILE).is_file()
+    if is_inside:
+        with suppress(NoKVError, OSError):  # The commands that need the site say what is wrong with it.
+            hosts |= {node.machine.number: node.machine.host for node in load_site(site).active}
+    paths = {}
+    if local.machine is not None and local.records:
+        hosts[local.machine.number] = local.machine.host
+        paths[local.machine.number] = str(local.directory)
+    return SiteNames(str(site) if is_inside else "", hosts, paths)
+
+
+def _must_start_together(members: list[ProcessRecord], down: list[ProcessRecord]) -> bool:
+    """Return True if the first start would wait in vain, because its Raft group needs a further member to elect one."""
+    for role in ("meta-root", "etcd"):
+        size, missing = (sum(record.role == role for record in records) for records in (members, down))
+        if missing and 2 * (size - missing + 1) <= size:
+            return True
+    return False
 
 
 def _starting_stores(local: LocalCluster) -> dict[int, str]:

@@ -13,8 +13,10 @@ from typing import Any, TypedDict
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
+from nokv.admin.maintenance.facts import retired_hosts, store_facts
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
+from nokv.cluster.coordinator.placement import host_of
 from nokv.cluster.keyspace import AREA_END, AREA_START, disjoint
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import NoKVError, NotFound, Unavailable
@@ -68,6 +70,10 @@ class Survey:
             self._errors[newest.holder] = Unavailable(problem)
         self.stores = {f"store-{number}": one.store.address for number, one in newest.members().items()} or self.stores
         self.roots = {f"meta-root-{number}": address for number, address in newest.roots().items()} or self.roots
+        retired = retired_hosts([store_facts(view) for view in newest.stores.values()], self.roots.values())
+        for address in set(addresses) - views.keys():
+            if host_of(address) in retired:
+                del self._errors[address]
         if status.lease.holder:
             name = _coordinator_name(status.lease.holder)
             self.lease_holder = {name: self.coordinators.setdefault(name, status.lease.address)}

@@ -30,6 +30,7 @@ from nokv.errors import DeadlineExceeded, NoKVError, Unavailable, WrongCluster
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
+from nokv.rpc.folder import SiteFolder
 from nokv.rpc.region import Region
 from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, expiry_text, split_address
@@ -51,6 +52,7 @@ __all__ = [
     "gather",
     "lease_reporter",
     "leaving_roots",
+    "retired_hosts",
     "root_status",
     "roots_out_of_reach",
     "store_facts",
@@ -75,6 +77,9 @@ CHANGING_MAX = 64
 
 class NoMetaRoot(Unavailable):
     """The coordinators that answer have reached no meta-root yet, so nothing is known about the cluster."""
+
+    coordinator = ""
+    """The address of one of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +224,7 @@ class Facts:
     probes: Probes = field(default_factory=Probes)
     coverage: list[str] = field(default_factory=list)  # the result of `coverage_problems`
     revision: int = 0  # the regions show the rooted log at least up to this revision; 0 if no coordinator gave them
+    is_site: bool = False  # True if `nokv cluster init` has prepared the cluster's machines
 
     def members(self) -> list[StoreFacts]:
         """Return the stores that have not been removed, in the order of their ids."""
@@ -277,16 +283,14 @@ async def collect(
         admin.time_ms(),
         meta_roots=[RootFacts(number, address) for number, address in (meta_roots or {}).items()],
         stores={number: StoreFacts(number, address) for number, address in (stores or {}).items()},
+        is_site=SiteFolder.of(admin.tls, admin.coordinators) is not None,
     )
 
     # 1. Learn the members from the coordinators.
     knows_stores = stores is not None
     await _ask_coordinators(admin, list(admin.coordinators), facts, insist=not knows_stores, ask_peers=all_coordinators)
     living = [store for store in facts.stores.values() if not store.is_removed]
-    # The caller's list of coordinators may be older than the replacement of a machine. A silent coordinator is left out
-    # if its host has a removed store and no member.
-    retired = {host_of(store.address) for store in facts.stores.values() if store.is_removed}
-    retired -= {host_of(member.address) for members in (living, facts.meta_roots) for member in members}
+    retired = retired_hosts(facts.stores.values(), (root.address for root in facts.meta_roots))
     facts.coordinators = [c for c in facts.coordinators if not (c.error and host_of(c.address) in retired)]
 
     # 2. Ask each store and meta-root about itself.
@@ -299,10 +303,12 @@ async def collect(
             if coordinator.wrong_cluster:
                 raise coordinator.wrong_cluster
         if waiting := next((c.address for c in facts.coordinators if c.awaits_log), None):
-            raise NoMetaRoot(
+            error = NoMetaRoot(
                 f"the coordinator at {waiting} has reached no meta-root since its start",
                 hint="start a majority of the meta-roots. If that is impossible: nokv root recover --help",
             )
+            error.coordinator = waiting
+            raise error
         hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
@@ -310,7 +316,7 @@ async def collect(
     if all(store.error for store in living):  # The addresses that the cluster uses may not work from here.
         facts.coordinators = [c for c in facts.coordinators if not c.error or c.address in admin.coordinators]
 
-    # 3. Find the regions. A cluster in which neither a coordinator nor a store knows one is merely new.
+    # 3. Find the regions. A cluster in which neither a coordinator nor a store knows one has no data to recover.
     has_view = any(not coordinator.error for coordinator in facts.coordinators)
     if has_view and (facts.regions or any(store.regions for store in living)):
         facts.coverage = coverage_problems(facts.regions)
@@ -533,6 +539,16 @@ def leaving_roots(roots: list[RootFacts]) -> set[int]:
     # A learner never campaigns, so it goes on naming a leader that is gone.
     informed = [root for root in roots if root.knows_leader and root.standing == "voter" and not root.is_invited]
     return {node_id for root in informed for node_id in root.leaving}
+
+
+def retired_hosts(stores: Collection[StoreFacts], root_addresses: Iterable[str]) -> set[str]:
+    """Return the hosts that have a removed store, and no member.
+
+    A caller's list of coordinators may be older than the replacement of a machine. A coordinator that is silent on one
+    of these hosts is therefore not missed.
+    """
+    members = [*root_addresses, *(store.address for store in stores if not store.is_removed)]
+    return {host_of(store.address) for store in stores if store.is_removed} - set(map(host_of, members))
 
 
 def roots_out_of_reach(facts: Facts) -> bool:

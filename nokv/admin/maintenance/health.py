@@ -31,7 +31,7 @@ from nokv.admin.maintenance.facts import (
     voting_roots,
 )
 from nokv.api.hints import NO_TARGET, Hint, Needs, Target, aimed
-from nokv.cluster.control import NEWEST_FORMAT
+from nokv.cluster.control import NEWEST_FORMAT, NO_TIMESTAMPS
 from nokv.cluster.coordinator.placement import host_of
 from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.rpc.region import Peer, PeerRole, Region
@@ -46,6 +46,7 @@ __all__ = [
     "FIRST_STORE",
     "IF_LOST",
     "IF_RETIRED",
+    "MOVE_DIRECTORY",
     "NEW_META_ROOT",
     "NEW_STORE",
     "REBUILD_ROOT",
@@ -53,6 +54,7 @@ __all__ = [
     "RECOVER_ROOT",
     "RECREATE_REGIONS",
     "RESTORE",
+    "RESTORE_BACKUP",
     "START_IT",
     "Finding",
     "Severity",
@@ -96,6 +98,9 @@ _REASONS_FOR_REPLICAS = {
 }
 """The end of the sentence "region 7 has 2 replicas ...", for each source of the wanted number of replicas."""
 
+_NO_REGION = "the cluster has no region, so no key can be read or written: it has not received its data yet"
+_NEEDS_ROOTS = "scans, snapshots and changes of the cluster"
+
 START_IT = "start it on its machine"
 """The note of each hint that starts a server which does not answer."""
 IF_LOST = "if it is lost for good"
@@ -136,6 +141,18 @@ RESTORE = Hint(
     condition="if every disk with the data is lost",
     note="`nokv migrate run` makes a new cluster of it",
 )
+MOVE_DIRECTORY = Hint(
+    "migrate run --db DATA --to source --leave",
+    needs=Needs.NOTHING,
+    condition="if a directory is to become its data",
+    note="on the machine of that directory, which may be empty",
+)
+RESTORE_BACKUP = Hint(
+    "cluster restore REPOSITORY --db source",
+    needs=Needs.NOTHING,
+    condition="if a backup is to become its data",
+    note="on the machine that has the folder `source`",
+)
 FIRST_STORE = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
 FIND_STORES = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
 NEW_META_ROOT = Hint("root member add ID=HOST:PORT", note="prints the command that starts it")
@@ -170,6 +187,8 @@ class Finding:
     commands: Sequence[Hint]
     is_cause: bool = False
     """True if a process is missing or behind, which explains the problems of regions and reads."""
+    silent: Sequence[str] = ()
+    """The addresses of the processes whose silence is all that it reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +236,7 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
         "healthy": not findings,
         "disrupted": any(finding.severity is Severity.STOPS for finding in findings),
         "problems": [finding.text for finding in findings],
-        "warnings": warnings + _zone_risks(regions, facts) + expiring_clients(facts),
+        "warnings": warnings + _emptiness_risks(facts) + _zone_risks(regions, facts) + expiring_clients(facts),
         "next": next_commands(findings, target),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
@@ -246,12 +265,41 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[
         *_judge_root_count(facts),
         *_judge_coordinators(facts),
         *_judge_stores(facts),
+        *_judge_emptiness(facts),
         *_judge_probes(facts),
         *(Finding(Severity.WARNS, text, [renew]) for text in facts.certificates),
         *_judge_replicas(facts, voters),
         *(Finding(Severity.WARNS, text, _IF_UNCOVERED) for text in facts.coverage),
     ]
+    if facts.is_site:
+        findings = _by_machine(findings, facts)
     return sorted(_count_alike(findings), key=lambda finding: finding.severity)
+
+
+def _by_machine(findings: list[Finding], facts: Facts) -> list[Finding]:
+    """Replace the findings about the servers of machines that are down as a whole with one about these machines."""
+    servers: list[CoordinatorFacts | RootFacts | StoreFacts] = [*facts.coordinators, *facts.meta_roots]
+    servers += facts.members()
+    hosts = {host_of(server.address) for server in servers}
+    running = {host_of(server.address) for server in servers if not server.error}
+    running |= {host_of(store.address) for store in facts.members() if store.sends_heartbeats or store.starting_log}
+    down = sorted(hosts - running)
+
+    def is_explained(finding: Finding) -> bool:
+        return bool(finding.silent) and running.isdisjoint(map(host_of, finding.silent))
+
+    explained = sorted(filter(is_explained, findings), key=lambda finding: finding.severity)
+    if not explained:
+        return findings
+    named = down if len(down) <= ALIKE_MAX else [*down[:ALIKE_MAX], f"{len(down) - ALIKE_MAX:,} more"]
+    text = f"the machine {down[0]} is silent" if len(down) == 1 else f"the machines {_listed(named)} are silent"
+    if heard_ms := max((store.heard_ms for store in facts.members() if host_of(store.address) in down), default=0):
+        text += f" for {duration(facts.now_ms - heard_ms)}"
+    if any(root.address in finding.silent for finding in explained for root in facts.meta_roots):
+        text += f": {_effect_of_missing_roots(facts.meta_roots)}"
+    commands = [command for finding in explained for command in finding.commands]
+    machines = Finding(explained[0].severity, text, commands, is_cause=True)
+    return [machines, *(finding for finding in findings if not is_explained(finding))]
 
 
 def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
@@ -302,29 +350,45 @@ def _judge_meta_roots(facts: Facts) -> Iterator[Finding]:
     voting = voting_roots(roots)
     silent = [root for root in roots if root.error]
     non_voting = [root for root in roots if not root.error and not (_votes(root) and root in voting)]
+    only_silent = [] if non_voting else [root.address for root in silent]
     causes = [f"{_listed([_name(root) for root in silent])} {_does_or_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({_why_no_vote(root)})" for root in non_voting]
     details = [Hint("root status")]
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
-    spare = _spare(len(voting), sum(root in silent or root in non_voting for root in voting))
-    stops = "scans, snapshots and changes of the cluster"
+    spare = _spare_roots(roots)
     if spare < 0 and (leaving := leaving_roots(roots)):
         text = f"{' and '.join(causes)}: the removal of meta-root {min(leaving)} waits, because its vote is needed"
         yield Finding(Severity.WEAKENS, text, [*starts, NEW_META_ROOT], is_cause=True)
         return
+    text = f"{' and '.join(causes)}: {_effect_of_missing_roots(roots)}"
     if spare < 0:
-        text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
-        yield Finding(Severity.STOPS, text, [*starts, *details, *_root_recoveries(facts, voting)], is_cause=True)
+        commands = [*starts, *_root_recoveries(facts, voting), *details]
+        yield Finding(Severity.STOPS, text, commands, is_cause=True, silent=only_silent)
         return
     if causes:
-        text = f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}"
         # A member that is awaited since a recovery would otherwise be missed forever.
         awaited = [root for root in silent if root not in voting]
         removals = [Hint("root member remove {}", root.node_id, condition=IF_LOST) for root in awaited]
-        yield Finding(Severity.WEAKENS, text, [*starts, *removals] or details, is_cause=True)
+        yield Finding(Severity.WEAKENS, text, [*starts, *removals] or details, is_cause=True, silent=only_silent)
     if not any(root.leads for root in roots):
         text = "the meta-roots are electing a leader: changes of the cluster wait for it"
         yield Finding(Severity.WEAKENS, text, details)
+
+
+def _spare_roots(roots: list[RootFacts]) -> int:
+    """Return how many more meta-roots can be lost. It is negative if their majority is gone."""
+    voting = voting_roots(roots)
+    return _spare(len(voting), sum(bool(root.error) or not _votes(root) for root in voting))
+
+
+def _lacks_root_majority(facts: Facts) -> bool:
+    return bool(facts.meta_roots) and _spare_roots(facts.meta_roots) < 0 and not leaving_roots(facts.meta_roots)
+
+
+def _effect_of_missing_roots(roots: list[RootFacts]) -> str:
+    if (spare := _spare_roots(roots)) < 0:
+        return f"without a majority of the meta-roots, {_NEEDS_ROOTS} fail"
+    return f"{_more_losses(spare + 1)} {_NEEDS_ROOTS}"
 
 
 def _why_no_vote(root: RootFacts) -> str:
@@ -366,17 +430,18 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
         text = f"{missing}: without one, scans, snapshots and new clients fail"
         yield Finding(Severity.STOPS, text, starts, is_cause=True)
         return
-    if answering and not has_holder:
+    is_explained = _lacks_root_majority(facts)  # The coordinators then get neither the lease nor news.
+    if answering and not has_holder and not is_explained:
         text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
         yield Finding(Severity.STOPS, text, [Hint("lease")])
     if missing:
         others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
         commands = [*starts, *_retirements(facts, silent, answering)]
-        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", commands, is_cause=True)
+        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", commands, is_cause=True, silent=silent)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
         # If no coordinator has the lease, that has been reported above.
-        if saying and (state != "coordinator-degraded" or has_holder):
+        if saying and not is_explained and (state != "coordinator-degraded" or has_holder):
             yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
     # Only a running store can reach a coordinator, and none tries before the cluster is converted.
     if any(not store.error for store in facts.members()):
@@ -480,12 +545,14 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
         yield Finding(Severity.WARNS, text, [FIRST_STORE, FIND_STORES, RESTORE])
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms)
+    lacks_lease = _lacks_root_majority(facts) or lease_reporter(facts.coordinators) is None
     for store in members:
         if store.catch_up.left_bytes:
             text = f"store {store.store_id} is catching up: {_progress(store.catch_up)}"
             yield Finding(Severity.WEAKENS, text, [Hint("regions")], is_cause=True)
         for text in store.problems:
-            yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(store)])
+            if not (text == NO_TIMESTAMPS and lacks_lease):  # That is reported once, with its cause.
+                yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(store)])
         if store.slow_disk and not store.error:
             text = f"store {store.store_id} has a slow disk, so other stores take its leaders: {store.slow_disk}"
             move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk does not recover")
@@ -499,6 +566,23 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
             move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk cannot grow")
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
+
+
+def _is_empty(facts: Facts) -> bool:
+    """Return True if stores have joined, and neither they nor the rooted log have a region."""
+    has_view = any(not c.error and not c.awaits_conversion for c in facts.coordinators)
+    return has_view and bool(facts.members()) and not facts.regions and not facts.coverage
+
+
+def _judge_emptiness(facts: Facts) -> Iterator[Finding]:
+    """Yield the problem of a site without data. Machines that have lost their disks found such a site again."""
+    if facts.is_site and _is_empty(facts):
+        yield Finding(Severity.WARNS, _NO_REGION, [RESTORE_BACKUP, MOVE_DIRECTORY])
+
+
+def _emptiness_risks(facts: Facts) -> list[str]:
+    """Describe any other cluster without data. It stays healthy, because scripts wait for that before the move."""
+    return [f"{_NO_REGION}; nokv migrate run --to brings it"] if not facts.is_site and _is_empty(facts) else []
 
 
 def _progress(catch_up: CatchUpProgress) -> str:
@@ -567,7 +651,7 @@ def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
     else:
         text = f"{name} is silent{since}"
         commands = [start, Hint("store replace {}", store.store_id, condition=IF_LOST)]
-    return Finding(Severity.WEAKENS, text, commands, is_cause=True)
+    return Finding(Severity.WEAKENS, text, commands, is_cause=True, silent=[store.address] if store.address else [])
 
 
 def _store_json(store: StoreFacts, replicas: int, now_ms: int) -> StoreRow:
@@ -633,6 +717,8 @@ def _judge_replicas(facts: Facts, ids_by_voter_count: Mapping[int, Sequence[int]
             commands = [Hint("region replicate --replicas {}", wanted)]
             if sum(not store.drains for store in facts.members()) < wanted:
                 commands.insert(0, NEW_STORE)
+            elif sum(not store.drains and not _is_silent(store) for store in facts.members()) < wanted:
+                commands = []  # The command would fail before the silent stores are started or replaced.
             yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
         elif count > wanted and not moving.issuperset(region_ids):
             move = Hint("region move {} STORE...", region_ids[0])
@@ -724,11 +810,15 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     row = region_json(region, leader)
     row["majority"] = has_majority
     row["term"] = status.term if status is not None and leader is not None else None
-    reported = facts.sizes.get(region.region_id, (0, 0))
-    row["used_bytes"], row["keys"] = reported if status is None else (status.used_bytes, status.keys)
+    # The coordinator's figures are coarser than those of the leader.
+    size, load = facts.sizes.get(region.region_id, (0, 0)), facts.loads.get(region.region_id, (0, 0))
+    if status is not None:
+        size = (status.used_bytes + status.unflushed_bytes, status.keys + status.unflushed_keys)
+        load = status.load or load
+    row["used_bytes"], row["keys"] = size
     # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
     may_serve = leader is not None or (has_majority and any(_is_unreachable(facts, peer.store_id) for peer in voters))
-    row["reads_per_s"], row["writes_per_s"] = facts.loads.get(region.region_id, (0, 0)) if may_serve else (0, 0)
+    row["reads_per_s"], row["writes_per_s"] = load if may_serve else (0, 0)
     for shown, peer in zip(row["peers"], region.peers, strict=True):
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
@@ -794,7 +884,7 @@ def _judge_voters(
         remedies = (RECOVER_REGIONS, RECREATE_REGIONS, RESTORE)
         return _RegionFinding(Severity.STOPS, text, several, f"have {lost}", remedies)
     lost = "no majority and cannot be written"
-    advice = "if they never come back: nokv region recover"
+    advice = f"if they never come back: nokv {'cluster' if facts.is_site else 'region'} recover"
     text, several = f"{name} has {lost}: {absent}; {advice}", f"have {lost}: {all_absent}; {advice}"
     in_general = f"have {lost}: replicas are missing; {advice}"
     return _RegionFinding(Severity.STOPS, text, several, in_general, (RECOVER_REGIONS,))

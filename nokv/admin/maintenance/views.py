@@ -139,7 +139,10 @@ async def leases(admin: Admin) -> Leases:
             rows.append({"address": address, "error": str(error)})
     if last is not None and all("error" in status for status in rows):
         raise last
-    return {"problems": judge(await gather(admin, probe=True))["problems"], "coordinators": rows}
+    facts = await gather(admin, probe=True)
+    missed = {coordinator.address for coordinator in facts.coordinators}  # That of a replaced machine is not.
+    rows = [row for row in rows if "error" not in row or row["address"] in missed]
+    return {"problems": judge(facts)["problems"], "coordinators": rows}
 
 
 async def execution(admin: Admin, address: str, *, region_id: int = 0, transition: str = "") -> Execution:

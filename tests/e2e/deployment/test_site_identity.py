@@ -86,6 +86,44 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LoopbackSi
 
 
 @pytest.mark.long(ci=True)
+def test_a_site_that_was_founded_again_is_not_healthy_and_refuses_writes_for_certain(site: LoopbackSite) -> None:
+    site.init(1)
+    site.up(1)
+    site.fill(b"first", 1)
+    shutil.copytree("site/app", "app")
+    with nokv.connect("app", timeout_s=30) as db:
+        db.put_many((b"%04d" % number, bytes(100)) for number in range(200))
+        (region,) = json.loads(ok("regions", "--db=site/admin", "--json"))["regions"]
+        assert region["keys"] >= 200 and region["used_bytes"] >= 20_000  # These keys are in no table yet.
+
+        ok("cluster", "reset", "--db=site")
+        ok("cluster", "down", "--db=node-1")
+        shutil.rmtree("node-1")
+        site.up(1)
+        until(lambda: "has no region" in call("status", "--db=site/admin").stdout)
+        empty = call("status", "--db=site/admin", "--check")
+        assert empty.returncode == 1 and "nokv cluster restore" in empty.stdout
+        for _ in range(6):
+            with pytest.raises(nokv.WrongCluster):
+                db.put(b"key", b"second")
+
+
+@pytest.mark.long(ci=False)
+def test_a_copied_folder_forgets_a_removed_machine_that_the_log_never_knew(site: LoopbackSite) -> None:
+    site.init(1, 2, 3, 4)
+    for number in (1, 2, 3):
+        site.up(number)
+    site.fill(b"value", 3)
+    shutil.copytree("site/admin", "admin")
+    assert f"site {site.net}.4 --with NEW_HOST" in ok("status", "--db=site/admin")
+    ok("cluster", "remove", "site", f"{site.net}.4")
+    await_health("admin")
+    for command in (["slow"], ["blockers"], ["elections"], ["hot", "--seconds=0.1"], ["lease"], ["stats"]):
+        done = call(*command, "--db=admin")
+        assert done.returncode == 0 and f"{site.net}.4:" not in done.stdout + done.stderr, done
+
+
+@pytest.mark.long(ci=True)
 def test_a_folder_never_founds_or_accepts_a_second_cluster(site: LoopbackSite) -> None:
     site.init(1)
     site.up(1)

@@ -47,7 +47,7 @@ from nokv.admin.promotion.rollout import Target
 from nokv.api.hints import Hint
 from nokv.cluster.keyspace import KeyRange
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
-from nokv.local.advice import RECOVER_MACHINE, RESTORE_SITE, for_site
+from nokv.local.advice import RECOVER_MACHINE, RESTORE_SITE, SiteNames, for_site
 from nokv.local.changes import SiteGoal, change_site
 from nokv.local.cluster import LocalCluster, Machine, Outside
 from nokv.local.promote.goal import MigrationGoal
@@ -636,7 +636,7 @@ class SiteSim(ClusterSim):
     # -- following the hints ------------------------------------------------------------------------------------------
     async def _status(self) -> Health | None:
         try:
-            return judge(await gather(sim_admin(self, self.judge), probe=True))
+            return judge(replace(await gather(sim_admin(self, self.judge), probe=True), is_site=True))
         except Unavailable as error:
             self._error_hints = [RECOVER_MACHINE] if isinstance(error, NoMetaRoot) else []
             return None
@@ -655,7 +655,7 @@ class SiteSim(ClusterSim):
             if health is None:
                 hints = self._error_hints
             else:
-                hints = for_site(health["next"], health["meta_roots"], health["stores"])
+                hints = for_site(health["next"], health, SiteNames("site"))
             self.note("status", problems)
             if self.loop.time() > deadline:
                 raise Violation(f"the hints do not lead to healthy: {problems}, next {hints}")
@@ -697,17 +697,16 @@ class SiteSim(ClusterSim):
                 machine = self.machines[int(folder.removeprefix("node-"))]
                 if any(server.name == name and not server.is_wanted for server in machine.servers()):
                     return [_Option(name, Risk.NONE, partial(machine.start, [name]))]
-            case ("cluster", "recover", *words) if self.doomed or "--recreate-empty" not in words:
+            case ("cluster", "recover", _, folder, *words) if self.doomed or "--recreate-empty" not in words:
                 goal = MachineGoal(recreate_empty="--recreate-empty" in words)
                 risk = Risk.KEYS if goal.recreate_empty else Risk.WRITES
-                name = " ".join(hint.words)
-                return [
-                    option(f"{name} on {one.host}", risk, self._recovery(one, goal), one) for one in self._running()
-                ]
-            case ("cluster", "replace", *_) if health["lease_holder"]:
-                return [
-                    option(f"replace host-{n}", Risk.MACHINES, partial(self._replace_lost, n)) for n in lost_members
-                ]
+                name = " ".join(["cluster recover", *words])
+                folders = [folder, *hint.note.split()]  # The note names the machines that come next.
+                named = [one for one in self._running() if folder == "FOLDER" or f"node-{one.number}" in folders]
+                return [option(f"{name} on {one.host}", risk, self._recovery(one, goal), one) for one in named]
+            case ("cluster", "replace", _, host, *_) if health["lease_holder"]:
+                named = [number for number in sorted(self.lost) if self.machines[number].host == host]
+                return [option(f"replace host-{n}", Risk.MACHINES, partial(self._replace_lost, n)) for n in named]
             case ("cluster", "add", _, _, "NEW_HOST") if not lost_members:
                 return [option("add", Risk.MACHINES, lambda admin: self._adding(self._new_machine())(admin))]
             case ("cluster", "add", _, _, "HOST") if not lost_members:

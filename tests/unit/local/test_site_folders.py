@@ -74,17 +74,17 @@ def test_a_folder_keeps_its_first_cluster_and_tells_its_site() -> None:
 
 
 def overview(hints: list[Hint], **more: object) -> dict[str, object]:
-    return {"next": hints, "meta_roots": [], "stores": [], **more}
+    return {"next": hints, "meta_roots": [], "stores": [], "regions": [], **more}
 
 
 def test_the_status_suggests_to_start_only_the_server_that_was_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     serve = [Hint("serve --store-id {} ...", number, needs=Needs.NOTHING, note=START_IT) for number in (1, 2)]
-    roots = [{"id": 1, "address": "10.0.0.1:2380", "state": "up"}]
+    roots = [{"id": 1, "address": "10.0.0.1:2380", "state": "up", "leads": True, "votes": True}]
     monkeypatch.setattr(status, "cluster", AsyncMock(return_value=overview(serve, meta_roots=roots, problems=["p"])))
     suggested = status.cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [" ".join(hint.words) for hint in suggested] == [
         "cluster start store-1 --db node-1",
-        "cluster up --db FOLDER",
+        "cluster up --db node-2",
     ]
 
     monkeypatch.setattr(ProcessRecord, "state", property(lambda one: "stopped" if one.role == "store" else "running"))

@@ -159,9 +159,11 @@ def health_text(view: ClusterStatus) -> str:
     lines += [f"  next   {command}" for command in view["next"]]
     lines += [f"warning  {risk}" for risk in risks(view)]
     truth = f"{up(view['meta_roots'], 'meta-root')}, {view['root_leader'] or 'none'} leads"
+    are_regions_known = view["regions"] or view["lease_holder"]
+    regions = counted(len(view["regions"]), "region") if are_regions_known else "the regions are not known"
     lines += [
         f"truth      {truth if view['meta_roots'] else 'unknown: the meta-roots cannot be asked from here'}",
         f"control    {view['lease_holder'] or 'no coordinator'} holds the lease",
-        f"execution  {up(view['stores'], 'store')}, {counted(len(view['regions']), 'region')}",
+        f"execution  {up(view['stores'], 'store')}, {regions}",
     ]
     return "\n".join(lines)

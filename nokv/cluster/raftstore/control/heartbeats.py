@@ -14,7 +14,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 
-from nokv.cluster.control import StoreReport
+from nokv.cluster.control import NO_TIMESTAMPS, StoreReport
 from nokv.cluster.raftstore.control.reporting import LeaderReports
 from nokv.cluster.raftstore.control_port import CONTROL_TIMEOUT_S, ControlPort
 from nokv.cluster.raftstore.hosting.leaders import Leaders
@@ -100,7 +100,7 @@ class Heartbeats:
         if self._missed >= MISSED_MAX:
             return f"no coordinator takes the heartbeats of this store: {self.last_error}"
         if self._undated_since_ns is not None and self._now_ns() - self._undated_since_ns > UNDATED_NS_MAX:
-            return "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
+            return NO_TIMESTAMPS
         return ""
 
     async def run(self) -> None:
