@@ -37,6 +37,8 @@ PAUSE_S_MAX = 15.0
 EXTRA_S = 0.8
 """The timeout of the requests that are no part of the status."""
 EVENTS_PER_READ = 500
+READS_MAX = 20
+"""Maximum number of reads of the rooted log after one status. A longer log takes several statuses to catch up with."""
 logger = logging.getLogger("nokv.dashboard")
 
 
@@ -123,17 +125,25 @@ class Watcher:
         if leader is None:
             return []
         last = min(leader.answer.last.revision, facts.revision or leader.answer.last.revision)
-        # Read only the newest events, and none that were read before or that the log no longer has.
-        first = max(last - EVENTS_PER_READ + 1, self._revision + 1, leader.answer.first_revision)
-        if first > last:
-            return []
-        try:
-            answer = await self._admin.root(leader.address, EXTRA_S).read_message(first, last - first + 1)
-        except NoKVError as error:  # They are read with the next status.
-            logger.debug("%s", error)
-            return []
-        self._revision = max((event.token.revision for event in answer.events), default=self._revision)
-        return [message_values(event) for event in answer.events]
+        events: list[Json] = []
+        for _ in range(READS_MAX):
+            # Most events are routine, so even the recent history may be far from the end. All that is kept is read.
+            first = max(self._revision + 1, leader.answer.first_revision)
+            if first > last:
+                break
+            try:
+                root = self._admin.root(leader.address, EXTRA_S)
+                answer = await root.read_message(first, min(last - first + 1, EVENTS_PER_READ))
+            except NoKVError as error:  # They are read with the next status.
+                logger.debug("%s", error)
+                break
+            # The log leaves out old routine events, so the answer may reach beyond `last`.
+            shown = [event for event in answer.events if event.token.revision <= last]
+            if not shown:
+                break
+            self._revision = shown[-1].token.revision
+            events += map(message_values, shown)
+        return events
 
     async def _sample(self) -> None:
         """Read the stores' counters for the charts. This goes on while the status waits for a silent process."""

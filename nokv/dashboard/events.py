@@ -69,7 +69,7 @@ def of_root_event(event: Json) -> Event | None:
 
 
 def of_planes(before: Json, now: Json) -> Iterator[Event]:
-    """Compare two pictures. Yield the processes that went silent or came back, and the changes of leadership."""
+    """Compare two pictures. Yield the processes that joined, went silent or came back, and the new leaders."""
     for plane in ("truth", "control", "execution"):
         states = {member["address"]: member["state"] for member in before[plane]["members"]}
         for member in now[plane]["members"]:
@@ -78,6 +78,8 @@ def of_planes(before: Json, now: Json) -> Iterator[Event]:
                 yield Event(plane, f"{member['name']} does not answer", "bad")
             elif member["state"] == "up" and was == "silent":
                 yield Event(plane, f"{member['name']} answers again", "good")
+            elif member["state"] == "up" and was != "up" and member["is_new"] and plane != "truth":
+                yield Event(plane, f"{member['name']} joined", "good")  # The rooted log has this for a meta-root.
 
     truth, control = now["truth"], now["control"]
     if (truth["leader"], truth["term"]) != (before["truth"]["leader"], before["truth"]["term"]):

@@ -62,6 +62,7 @@ def _health(responses: Responses) -> Json:
 def _member(process: Process) -> Json:
     """Return the fields that the page shows for a process of any plane."""
     member = {name: getattr(process, name) for name in ("id", "name", "address", "state", "error", "answered_ms")}
+    member["is_new"] = bool(process.added_ms)
     return member | {"version": "" if process.answer is None else process.answer.release.version}
 
 

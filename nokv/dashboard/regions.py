@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -9,14 +10,11 @@ from nokv.admin.maintenance.facts import Facts
 from nokv.admin.maintenance.reports import NamedRegionRow
 from nokv.cluster.keytext import format_raw_key
 
-__all__ = ["Route", "Row", "changes", "counted", "rows_of"]
-
-KEY_CHARACTERS = 48
-"""The text of a region's bounds is shortened to this length."""
+__all__ = ["Route", "Row", "changes", "counted", "rows_of", "with_last_known"]
 
 
 class Route(NamedTuple):
-    """A region. Its bounds are given as short text and as whole raw keys, and its replicas as store ids."""
+    """A region. Its bounds are given as text and as raw keys, and its replicas as store ids."""
 
     id: int
     start: str
@@ -34,7 +32,7 @@ class Row(NamedTuple):
     leader: int  # a store, or 0
     health: str
     """One of well, single (one replica), unseen (a voter runs, but cannot be reached from here), weak (a voter is
-    missing), leaderless, lost (no majority) and unknown (no process answers)."""
+    missing), leaderless, lost (no majority) and unknown (no process that knows it answers)."""
     lags: tuple[tuple[int, int], ...]
     """Each store whose replica is behind the leader, and the number of entries that it lacks."""
 
@@ -50,9 +48,27 @@ def rows_of(
     return before if rows == before else rows
 
 
+def with_last_known(rows: list[Row], before: list[Row]) -> list[Row]:
+    """Add the rows of `before` whose keys `rows` do not cover, marked as unknown. An unchanged list is `before`."""
+    starts = [row.route.start_hex for row in rows]  # Hexadecimal keys sort as their bytes do.
+    ids = {row.route.id for row in rows}
+
+    def is_covered(route: Route) -> bool:
+        beginning_below = bisect_left(starts, route.end_hex) if route.end_hex else len(rows)
+        if not beginning_below:
+            return False
+        end = rows[beginning_below - 1].route.end_hex
+        return not end or end > route.start_hex
+
+    kept = (row for row in before if row.route.id not in ids and not is_covered(row.route))
+    unknown = [row if row.health == "unknown" else row._replace(leader=0, health="unknown") for row in kept]
+    merged = sorted([*rows, *unknown], key=lambda row: row.route.start_hex)
+    return before if merged == before else merged
+
+
 def _row(region: NamedRegionRow, unseen: set[int], family_names: Mapping[int, str]) -> Row:
     bounds, peers = (region["start_key"], region["end_key"]), region["peers"]
-    start, end = (format_raw_key(key, family_names, limit=KEY_CHARACTERS) if key else "" for key in bounds)
+    start, end = (format_raw_key(key, family_names) if key else "" for key in bounds)
     voters = tuple(peer["store_id"] for peer in peers if peer["role"] != "learner")
     learners = tuple(peer["store_id"] for peer in peers if peer["role"] == "learner")
     load = region["reads_per_s"] + region["writes_per_s"]

@@ -11,13 +11,15 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from nokv.admin.maintenance.facts import Facts
-from nokv.dashboard.regions import Row, rows_of
+from nokv.dashboard.regions import Row, rows_of, with_last_known
 from nokv.errors import NoKVError
 from nokv.local.reports import ClusterStatus
 
 __all__ = ["Json", "Process", "Reading", "Responses"]
 
 Json = dict[str, Any]
+JOINING_MS = 60_000
+"""A process that has just been added counts as silent only if it has not answered within this time."""
 
 
 class Reading(NamedTuple):
@@ -43,15 +45,19 @@ class Process:
     """The reason why the latest request failed, or "" if it succeeded."""
     view_ms: int = 0
     """For a coordinator, the time at which its view last applied an event of the rooted log."""
+    added_ms: int = 0
+    """The time at which it was added to the cluster, or 0 if the dashboard has not seen that."""
+    is_joining: bool = False
 
     @property
     def state(self) -> str:
-        return "silent" if self.error else "up"
+        return "joining" if self.is_joining else "silent" if self.error else "up"
 
     def hear(self, address: str, answer: Any, error: str, now_ms: int) -> None:
         self.address, self.error = address, error
         if not error:
             self.answer, self.answered_ms = answer, now_ms
+        self.is_joining = bool(self.added_ms) and not self.answered_ms and now_ms - self.added_ms < JOINING_MS
 
 
 @dataclass(slots=True)
@@ -72,6 +78,7 @@ class Responses:
     """The latest counters of each store. They are kept when it stops answering."""
     root_events: list[Json] = field(default_factory=list)
     """Events of the rooted log that the model has not processed yet. The reading already shows their effects."""
+    _addresses: set[str] = field(default_factory=set)  # of all processes that a reading has ever listed
 
     @property
     def processes(self) -> list[Process]:
@@ -85,20 +92,33 @@ class Responses:
         roots = {root.id: root for root in self.meta_roots}
         self.meta_roots = []
         for root in facts.meta_roots:
-            process = roots.get(root.node_id) or Process(root.node_id, root.address, f"meta-root-{root.node_id}")
+            process = roots.get(root.node_id) or self._new(
+                root.node_id, root.address, f"meta-root-{root.node_id}", now_ms
+            )
             process.hear(root.address, root.answer, root.error, now_ms)
             self.meta_roots.append(process)
 
         stores = {store.id: store for store in self.stores}
         self.stores = []
         for store in facts.members():
-            process = stores.get(store.store_id) or Process(store.store_id, store.address, f"store-{store.store_id}")
+            name = f"store-{store.store_id}"
+            process = stores.get(store.store_id) or self._new(store.store_id, store.address, name, now_ms)
             process.hear(store.address, store.answer, store.error, now_ms)
             self.stores.append(process)
         self.counters = {store.id: self.counters[store.id] for store in self.stores if store.id in self.counters}
 
         self._take_coordinators(reading, now_ms)
-        self.rows = rows_of(reading.status.get("regions", []), facts, family_names, self.rows)
+        rows = rows_of(reading.status.get("regions", []), facts, family_names, self.rows)
+        if any(not one.error for one in facts.coordinators):
+            self.rows, self.routes_ms = rows, now_ms
+        else:  # The status has only the regions of the stores that answer.
+            self.rows = with_last_known(rows, self.rows)
+
+    def _new(self, number: int, address: str, name: str, now_ms: int) -> Process:
+        """Return the record of a process that the previous reading has not listed."""
+        is_added = self.routes_ms > 0 and address not in self._addresses
+        self._addresses.add(address)
+        return Process(number, address, name, added_ms=now_ms if is_added else 0)
 
     def _take_coordinators(self, reading: Reading, now_ms: int) -> None:
         """A coordinator has no number. It is named by its own answer, or else by its folder or its address."""
@@ -106,9 +126,9 @@ class Responses:
         known = {coordinator.address: coordinator for coordinator in self.coordinators}
         self.coordinators = []
         for one in reading.facts.coordinators:
-            process = known.get(one.address) or Process(0, one.address, listed.get(one.address, one.address))
+            process = known.get(one.address) or self._new(0, one.address, listed.get(one.address, one.address), now_ms)
             if not one.error:
-                process.name, self.routes_ms = one.answer.coordinator_id, now_ms
+                process.name = one.answer.coordinator_id
                 if process.answer is None or one.answer.view.served != process.answer.view.served:
                     process.view_ms = now_ms
             process.hear(one.address, one.answer, one.error, now_ms)
@@ -119,5 +139,5 @@ class Responses:
         """Record that the status has failed, because no process that it knows of has answered."""
         self.failure = error
         for process in self.processes:
-            process.error = str(error)
-        self.rows = [row if row.health == "unknown" else row._replace(leader=0, health="unknown") for row in self.rows]
+            process.error, process.is_joining = str(error), False
+        self.rows = with_last_known([], self.rows)

@@ -19,6 +19,7 @@ from nokv.admin.core.system import connect_admin
 from nokv.api.hints import Target
 from nokv.backup.catalog import newest
 from nokv.cluster.keyspace import PLAIN, Keyspace
+from nokv.cluster.keytext import format_raw_key
 from nokv.dashboard.client import Watcher
 from nokv.dashboard.drills import DrillRunner
 from nokv.dashboard.model import Model
@@ -83,7 +84,7 @@ class DashboardServer:
             self._drills = DrillRunner(config.cluster.directory, lambda event: self.model.note(event, _now_ms()))
         own_host, _port = split_address(config.address)
         hosts = (*LOOPBACK_NAMES, own_host, *config.hosts)
-        self._service = DashboardService(self.model, config.tokens, hosts, self._drills, self._raw_key)
+        self._service = DashboardService(self.model, config.tokens, hosts, self._drills, self._find_key)
         self._http = _HttpServer(_http_config(self._service, config.https))
         self._loops: list[asyncio.Task[None]] = []  # the endless tasks, which `stop` cancels
         self._serving: list[asyncio.Task[None]] = []  # the HTTP server's task, which ends by itself when asked
@@ -129,14 +130,16 @@ class DashboardServer:
         self.model.update(_now_ms(), self._drills.report() if self._drills is not None else None)
         self._service.publish()
 
-    async def _raw_key(self, text: str) -> bytes:
+    async def _find_key(self, text: str) -> tuple[bytes, str]:
         """Read a key as the commands do. One in a family follows its name, as on the page: `orders: int(7)`."""
         name, separator, rest = text.partition(": ")
         if separator:
             for number, family in (await self.watcher.family_names()).items():
                 if family == name:
-                    return Keyspace(name, number).wrap(self._config.read_key(rest, name))
-        return PLAIN.wrap(self._config.read_key(text, None))
+                    raw = Keyspace(name, number).wrap(self._config.read_key(rest, name))
+                    return raw, format_raw_key(raw, {number: name})
+        raw = PLAIN.wrap(self._config.read_key(text, None))
+        return raw, format_raw_key(raw, {})
 
     async def _watch_backups(self, repository: str) -> None:
         while True:

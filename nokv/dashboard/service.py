@@ -67,7 +67,7 @@ class _DrillRequest(msgspec.Struct, forbid_unknown_fields=True):
 class DashboardService:
     """Serves the routes. `hosts` lists the accepted Host names. Drills are disabled if `drills` is None.
 
-    `raw_key` returns the key of the cluster that a user's text stands for.
+    `find_key` returns the raw key that a user's text stands for, and that key as the page writes it.
     """
 
     def __init__(
@@ -76,10 +76,10 @@ class DashboardService:
         tokens: list[Token],
         hosts: Collection[str],
         drills: DrillRunner | None,
-        raw_key: Callable[[str], Awaitable[bytes]],
+        find_key: Callable[[str], Awaitable[tuple[bytes, str]]],
     ) -> None:
         self._model = model
-        self._raw_key = raw_key
+        self._find_key = find_key
         self._tokens = tokens
         self._hosts = {host.lower() for host in hosts}
         self._drills = drills
@@ -173,7 +173,8 @@ class DashboardService:
         return _json(self._model.snapshot_at(int(number)))
 
     async def key(self, request: Request, _token: Token) -> Response:
-        return _json({"hex": (await self._raw_key(request.query_params.get("text", ""))).hex()})
+        raw, text = await self._find_key(request.query_params.get("text", ""))
+        return _json({"hex": raw.hex(), "text": text})
 
     async def plan_drill(self, request: Request, token: Token) -> Response:
         return _json((await self._plan(request, token)).report())

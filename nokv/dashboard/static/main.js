@@ -35,7 +35,7 @@ function redraw() {
 function draw() {
   scheduled = false;
   const shown = state.paused ?? state.live;
-  const mode = (state.paused?.isStale ?? isStale()) ? "stale" : state.paused ? "paused" : "live";
+  const mode = isStale() ? "stale" : state.paused ? "paused" : "live";
   document.documentElement.dataset.theme = theme();
   patch(document.getElementById("page"), [header(shown.picture, mode), shown.picture ? [cluster(shown, mode), footer()] : entrance()]);
   if (shown.picture) {
@@ -78,12 +78,14 @@ function leaders(truth, control, { members }) {
 function cluster(shown, mode) {
   const { picture } = shown;
   const then = `This is the cluster at ${exactClock(picture.now_ms)}.`;
+  const { level } = state.live.picture.health;
+  const now = level === picture.health.level ? "" : `Now: ${VERDICTS[level]}.`;
   const age = duration(performance.now() - state.frameAt);
   return h("main.cluster", { "data-mode": mode },
     mode === "stale" && h("p.banner", {}, state.paused
       ? `Paused without news from the dashboard's server. ${then}`
       : `No news from the dashboard's server for ${age}. ${then} The page keeps trying.`),
-    mode === "paused" && h("p.banner", {}, `Paused. ${then} `, state.notice),
+    mode === "paused" && h("p.banner", {}, `Paused. ${then} ${now} `, state.notice),
     mode !== "stale" && problems(picture),
     backups(picture),
     h("div.column", {}, stores(picture), migration(picture), charts(shown), planes(picture), regionPanel(shown)),

@@ -16,7 +16,7 @@ export function problems({ health }) {
 const freeShare = (store) => (store.disk_size_bytes ? store.disk_free_bytes / store.disk_size_bytes : 1);
 
 /** Silent stores come first, then those that are low on disk, so that they are visible without scrolling. */
-const urgency = (store) => (store.state !== "up" ? 0 : freeShare(store) < LOW_DISK_SHARE ? 1 : 2);
+const urgency = (store) => (store.state === "silent" ? 0 : freeShare(store) < LOW_DISK_SHARE ? 1 : 2);
 
 export function stores(picture) {
   const all = picture.execution.members.toSorted((a, b) => urgency(a) - urgency(b) || a.id - b.id);

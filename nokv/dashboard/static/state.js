@@ -11,7 +11,7 @@ export const state = {
   link: "loading", // loading, open, lost, locked (no token), refused (a wrong token)
   session: null,
   live: NOTHING,
-  paused: null, // while paused, the state that is shown instead of `live`; its `isStale` marks one without news
+  paused: null, // while paused, the state that is shown instead of `live`
   event: null, // the id of the event whose snapshot is shown
   firstMoment: null, // the id of the oldest event whose snapshot the server still has
   frameAt: performance.now(),
@@ -37,10 +37,14 @@ function request(path, options) {
   return fetch(`api/${path}`, { ...options, headers: { Authorization: `Bearer ${sessionStorage.getItem("token")}` } });
 }
 
+/** Returns the server's answer. The error of a refused request has its HTTP `status`. */
 export async function call(path, body) {
-  const response = await request(path, body && { method: "POST", body: JSON.stringify(body) });
+  const response = await request(path, body && { method: "POST", body: JSON.stringify(body) }).catch((cause) => {
+    throw new Error("the dashboard's server does not answer", { cause });
+  });
   const answer = await response.json();
-  if (!response.ok) throw new Error([answer.error, answer.hint].filter(Boolean).join("; "));
+  const message = [answer.error, answer.hint].filter(Boolean).join("; ");
+  if (!response.ok) throw Object.assign(new Error(message), { status: response.status });
   return answer;
 }
 
@@ -128,21 +132,19 @@ function mergeRegions(known, { rows, order }) {
   return order ? order.map((id) => byId.get(id)) : [...byId.values()];
 }
 
-const frozen = () => ({ ...state.live, isStale: isStale() });
-
 export function togglePause() {
-  change(state, { paused: state.paused || !state.live.picture ? null : frozen(), event: null, notice: "" });
+  change(state, { paused: state.paused || !state.live.picture ? null : state.live, event: null, notice: "" });
 }
 
 export const hasMoment = (event) => state.firstMoment !== null && event.id >= state.firstMoment;
 
 /** Pauses, and shows the cluster as it was at this event. */
 export async function goBackTo(event) {
-  change(state, { paused: state.paused ?? frozen(), event: event.id, notice: "" });
+  change(state, { paused: state.paused ?? state.live, event: event.id, notice: "" });
   try {
     const { picture, regions } = await call(`moment?event=${event.id}`);
     if (state.event !== event.id) return;
-    change(state, { paused: { ...state.paused, picture, regions: mergeRegions([], regions), isStale: false } });
+    change(state, { paused: { ...state.paused, picture, regions: mergeRegions([], regions) } });
   } catch (error) {
     change(state, { notice: error.message });
   }

@@ -166,6 +166,41 @@ def test_the_page_agrees_with_the_status_about_a_coordinator_that_was_added_late
         ok("cluster", "down", "--db", folder)
 
 
+@pytest.mark.long(ci=True)
+def test_a_stopped_cluster_keeps_its_regions_on_the_page_and_starts_with_one_command(memory_path: Path) -> None:
+    folder = memory_path / "c"
+    links = json.loads(ok("cluster", "up", "--db", folder, "--stores=1", "--dashboard", "--detach", "--json"))
+    try:
+        ok("region", "split", "--db", folder, "--key", "m")
+        cluster = LocalCluster.load(folder)
+        with serving(cluster=cluster, coordinators=cluster.coordinator_addresses) as alone, open_page() as (page, _):
+            other = page.context.new_page()
+            page.goto(links["dashboard"]["reader"])
+            other.goto(f"{alone.url}/#token={TOKENS[Role.READER].secret}")
+            for one in (page, other):
+                expect(one.locator("#health")).to_contain_text("2 regions with a leader")
+
+            for role in ("store", "coordinator", "meta-root"):
+                for record in cluster.role(role):
+                    ok("cluster", "kill", record.name, "--db", folder)
+            for one in (page, other):
+                expect(one.locator("#problems code")).to_have_text([f"nokv cluster up --detach --db {folder}"])
+                expect(one.locator("#last-known")).to_contain_text("2 regions are shown as last known")
+                expect(one.locator("#regions td.unknown")).to_have_count(2)
+            check_accessible(page)
+            (hint,) = json.loads(ok("status", "--db", folder, "--json"))["hints"]
+            ok(*hint["words"], *hint["target"])
+            expect(page.locator("#health")).to_contain_text("2 regions with a leader")
+            expect(page.locator("#last-known")).to_have_count(0)
+
+            page.keyboard.press("p")
+            ok("cluster", "down", "--db", folder)
+            expect(page.locator("#health")).to_have_text("Not known")
+            expect(other.locator("#last-known")).to_contain_text("2 regions are shown as last known")
+    finally:
+        ok("cluster", "down", "--db", folder)
+
+
 def expand(page: Page, cluster: LocalCluster) -> None:
     first, *others = cluster.role("store")
     targets = [word for one in others for word in ("--target", f"{one.id}:{one.id}01@{one.address}")]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from nokv.dashboard.events import Event
+from nokv.dashboard.model import Model
 from nokv.dashboard.tokens import Token
 from nokv.pb import admin_pb2
 from nokv.rpc.roles import Role
@@ -93,21 +94,58 @@ def test_the_search_finds_the_region_that_holds_a_key(page: Page) -> None:
     long = b"v" * 100  # The page shortens such bounds.
     with serving(healthy([b"user:1000", b"user:5000", long + b"1", long + b"2", b"\x80" + bytes(7)])) as server:
         page.goto(f"{server.url}/#token={SECRET}")
-        for text, regions in [
-            ("user:3000", "2"),
-            ("user:5000", "3"),
-            ("a", "1"),
-            (f"{long.decode()}15", "4"),
-            ("int(7)", "6"),
-            ("user:", "123"),
-            ("store-2", "25"),
-            ("4", "41"),
-            ("hex:757365723a32", "2"),
+        for text, regions, holder, reading in [
+            ("user:3000", "2", "2", "Read as the key user:3000: region 2 holds it."),
+            ("user:5000", "3", "3", "region 3 holds it."),
+            ("a", "1", "1", "region 1 holds it."),
+            (f"{long.decode()}15", "4", "4", "region 4 holds it."),
+            ("int(7)", "6", "6", "Read as the key int(7)"),
+            ("user:", "123", "1", "of 2 other regions"),
+            ("store-2", "25", "", "Read as a store: store-2 leads 2 regions."),
+            ("4", "41", "1", "Read as the id of region 4. Also read as the key 4"),
+            ("hex:757365723a32", "2", "2", "Read as the key user:2"),
         ]:
             page.get_by_label("Find regions").fill(text)
+            expect(page.locator("#reading")).to_contain_text(reading)
             expect(page.locator("tbody th")).to_have_text(list(regions))
+            expect(page.locator("tbody tr:has-text('holds the key') th")).to_have_text(list(holder))
+
+        page.get_by_label("Find regions").fill(f"{long.decode()}15")
+        expect(page.locator("tbody summary")).to_have_text("vvvvvvv⋯vvvvvvvvv1 … vvvvvvv⋯vvvvvvvvv2")
+        page.locator("tbody summary").click()
+        expect(page.locator("tbody dd:visible")).to_have_text([f"{long.decode()}1", f"{long.decode()}2"])
+        check_accessible(page)
         page.get_by_label("Find regions").fill("0xzz")
         expect(page.locator("#regions .empty")).to_contain_text("is not hexadecimal")
+
+
+@pytest.mark.long(ci=True)
+def test_a_pause_freezes_neither_the_staleness_nor_a_search(page: Page) -> None:
+    facts = healthy([b"m"])
+    with serving(facts) as server:
+        page.goto(f"{server.url}/#token={SECRET}")
+        page.get_by_label("Find regions").fill("store-3")
+        expect(page.locator("#reading")).to_contain_text("store-3 leads no region")
+        expect(page.locator("tbody tr")).to_have_count(0)
+        page.get_by_role("button", name="Pause").click()
+        expect(page.locator("#link")).to_have_text("paused")
+        lose(facts, 3)
+        expect(page.locator(".banner")).to_contain_text("Now: Degraded.")
+        expect(page.locator("#health")).to_contain_text("Healthy")
+        port, began_ms = server.url.removeprefix("http://"), server.model.began_ms
+    expect(page.locator("#link")).to_have_text("stale")
+    expect(page.locator("#health")).to_have_text("Not known")
+
+    # A pause that begins without news ends its staleness too. The same server is back, as after a network failure.
+    page.get_by_role("button", name="Go live").click()
+    page.get_by_role("button", name="Pause").click()
+    page.get_by_label("Find regions").fill("z")
+    expect(page.locator("#reading")).to_contain_text("The search keeps trying")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nokv.dashboard.server.Model", lambda *given: Model(*given[:2], began_ms))
+        with serving(facts, port):
+            expect(page.locator("#link")).to_have_text("paused")
+            expect(page.locator("#reading")).to_have_text("Read as the key z: region 2 holds it.")
 
 
 @pytest.mark.long(ci=True)

@@ -10,15 +10,16 @@ import pytest
 
 import nokv
 from nokv._ext.rpc.metering import bucket_of
+from nokv.admin.maintenance.facts import CoordinatorFacts, StoreFacts, coordinator_facts
 from nokv.admin.promotion.init import init
 from nokv.api.hints import Target
 from nokv.dashboard.client import Watcher
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
-from nokv.dashboard.responses import Responses
+from nokv.dashboard.responses import JOINING_MS, Responses
 from nokv.dashboard.samples import Sampler
-from nokv.pb import admin_pb2, root_pb2
+from nokv.pb import admin_pb2, coordinator_pb2, root_pb2
 from tests.unit.dashboard.scenes import healthy, lead, lose, reading
 
 
@@ -100,6 +101,57 @@ async def test_an_event_waits_until_the_regions_show_its_effect() -> None:
     facts.meta_roots[0].answer.last.revision = 3
     for facts.revision, revisions in ((2, [1, 2]), (2, []), (3, [3])):
         assert [event["token"]["revision"] for event in await watcher._read_log(facts)] == revisions
+
+
+async def test_a_new_dashboard_reads_the_events_behind_thousands_of_routine_ones() -> None:
+    kept = [*range(1, 30), *range(5_000, 20_000)]  # The log has folded those in between.
+
+    async def read_message(first: int, count: int) -> SimpleNamespace:
+        revisions = [revision for revision in kept if revision >= first][:count]
+        return SimpleNamespace(events=[root_pb2.RootEvent(token={"revision": revision}) for revision in revisions])
+
+    root = SimpleNamespace(read_message=read_message)
+    watcher = Watcher(SimpleNamespace(coordinators=[], root=lambda *_: root), None, Target("c"))
+    facts = healthy(1)
+    facts.meta_roots[0].answer.last.revision = kept[-1]
+    for facts.revision, revisions in ((5_010, kept[:40]), (kept[-1], kept[40:])):
+        read = [*await watcher._read_log(facts), *await watcher._read_log(facts)]
+        assert [event["token"]["revision"] for event in read] == revisions
+
+
+@pytest.mark.parametrize("still_known", [[], [1], [2], [3], [1, 3]])
+def test_without_a_coordinator_the_last_known_regions_stay(still_known: list[int]) -> None:
+    viewer = Viewer(3)
+    whole = viewer.facts
+    regions = [region for region in whole.regions if region.region_id in still_known]
+    viewer.facts = replace(whole, coordinators=[CoordinatorFacts("127.0.0.1:2", error="refused")], regions=regions)
+    viewer.look()
+    shown = [(row.route.id, row.health) for row in viewer.responses.rows]
+    assert shown == [(number, "well" if number in still_known else "unknown") for number in (1, 2, 3)]
+    viewer.look()
+    assert viewer.frame["regions"] == {}
+
+    viewer.facts.regions = [replace(whole.regions[0], end_key=b"")]  # A store knows that the others were merged.
+    viewer.facts.leaders = {}
+    viewer.look()
+    assert [row.route.id for row in viewer.responses.rows] == [1]
+
+
+def test_a_process_that_is_added_joins_and_is_not_missed_while_it_starts() -> None:
+    viewer = Viewer(1)
+    viewer.facts.coordinators.append(CoordinatorFacts("127.0.0.1:9", error="refused"))
+    viewer.facts.stores[4] = StoreFacts(4, "127.0.0.1:8", error="refused")
+    assert viewer.look()[1] == []
+    assert viewer.frame["picture"]["execution"]["members"][3]["state"] == "joining"
+    answer = coordinator_pb2.CoordinatorStatusResponse(coordinator_id="coordinator-2")
+    viewer.facts.coordinators[1] = coordinator_facts("127.0.0.1:9", answer)
+    assert viewer.look()[1] == ["coordinator-2 joined"]
+    viewer.facts.coordinators[1] = CoordinatorFacts("127.0.0.1:9", error="refused")
+    assert viewer.look()[1] == ["coordinator-2 does not answer"]
+    viewer.now_ms += JOINING_MS
+    assert viewer.look()[1] == ["store-4 does not answer"]
+    viewer.facts.stores[5] = replace(viewer.facts.stores[3], store_id=5, address="127.0.0.1:7", regions={})
+    assert viewer.look()[1] == ["store-5 joined"]
 
 
 def test_old_snapshots_are_dropped() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import json
 import logging
 import random
 import re
@@ -102,7 +103,9 @@ def test_the_search_reads_a_key_as_the_commands_do(text: str, key: bytes) -> Non
 
     with serving(healthy(1)) as server:
         server.watcher.family_names = family_names
-        assert ask(server.url, "GET", f"/api/key?text={quote(text)}") == (200, f'{{"hex":"{key.hex()}"}}')
+        status, body = ask(server.url, "GET", f"/api/key?text={quote(text)}")
+        assert (status, json.loads(body)["hex"]) == (200, key.hex())
+        assert text in json.loads(body)["text"] or text.startswith("hex:")
 
 
 def test_drills_are_off_unless_asked_for() -> None:
