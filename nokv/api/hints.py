@@ -14,7 +14,7 @@ user to fill in, and `...` stands for a server's usual options. `tests/project/t
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple, Self, TypedDict
 
@@ -96,14 +96,18 @@ class Hint(str):
         """Return the hint with further words, such as an option that is repeated for each of several values."""
         return self._with((*self.words, *words), self.target)
 
-    def _with(self, words: tuple[object, ...], target: Target) -> Hint:
+    def filled(self, values: Mapping[str, str], *, note: str) -> Hint:
+        """Return the hint with values for some of its words in capitals, and with another note."""
+        return self._with(tuple(values.get(word, word) for word in self.words), self.target, note)
+
+    def _with(self, words: tuple[object, ...], target: Target, note: str | None = None) -> Hint:
         return Hint(
             "{} " * len(words),
             *words,
             needs=self.needs,
             target=target,
             condition=self.condition,
-            note=self.note,
+            note=self.note if note is None else note,
             loses_data=self.loses_data,
         )
 

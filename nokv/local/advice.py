@@ -71,7 +71,6 @@ _IN_A_SITE = {
     health.NEW_META_ROOT.words: Hint(
         "cluster add SITE --host HOST", needs=Needs.NOTHING, note="for a machine whose meta-root is missing"
     ),
-    health.FIRST_STORE.words: START_MACHINE,
     health.FIND_STORES.words: FIND_MACHINES,
     health.RECOVER_ROOT.words: RECOVER_MACHINE,
     health.REBUILD_ROOT.words: RECOVER_MACHINE,
@@ -128,12 +127,15 @@ def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames) -> list[H
     down = sorted({server.host for server in silent if server.host and server.number not in running})
     # A machine can be replaced only while the meta-roots have a leader.
     can_change = not status["meta_roots"] or any(root["leads"] for root in status["meta_roots"])
+    survivors = _survivors(status, running)
 
     advice: list[Hint] = []
     for hint in hints:
         if hint.note == health.START_IT:
             server = _server_of(hint, names)
             advice.append(_start_server(server, names) if server.number in running else _start_machines(down, names))
+        elif hint.words == health.FIRST_STORE.words:
+            advice.append(_start_machines(down or list(names.hosts.values()), names))
         elif hint.condition == health.IF_LOST and not is_conversion(hint):
             host = names.hosts.get(int(hint.words[-1]))
             advice += [_replace_machine(host, names) if host else hint] if can_change else []
@@ -142,7 +144,7 @@ def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames) -> list[H
             unknown = set(down) - {host_of(server["address"]) for server in servers}
             advice += [_replace_machine(host, names) for host in sorted(unknown) if can_change]
         else:
-            advice.append(_with_names(_IN_A_SITE.get(hint.words, hint), names, _survivors(status, running)))
+            advice.append(_with_names(_IN_A_SITE.get(hint.words, hint), names, survivors))
     return _actions_first(advice)
 
 
@@ -153,7 +155,7 @@ def recover_on(numbers: Sequence[int], names: SiteNames, hint: Hint = RECOVER_MA
     first, *others = numbers
     note = f"on {names.hosts[first]}{_likewise(others, names, 'then')}"
     note += "" if hint.note == RECOVER_MACHINE.note else f"; {hint.note}"
-    return _filled(hint, {"FOLDER": names.folder(first)}, note)
+    return hint.filled({"FOLDER": names.folder(first)}, note=note)
 
 
 class _Server(NamedTuple):
@@ -184,7 +186,7 @@ def _start_machines(hosts: Sequence[str], names: SiteNames) -> Hint:
         return START_MACHINE
     first, *others = numbers
     note = f"on {names.hosts[first]}{_likewise(others, names, 'and')}; if it runs, read the logs there"
-    return _filled(START_MACHINE, {"FOLDER": names.folder(first)}, note)
+    return START_MACHINE.filled({"FOLDER": names.folder(first)}, note=note)
 
 
 def _likewise(numbers: Sequence[int], names: SiteNames, conjunction: str) -> str:
@@ -195,7 +197,7 @@ def _likewise(numbers: Sequence[int], names: SiteNames, conjunction: str) -> str
 
 
 def _replace_machine(host: str, names: SiteNames) -> Hint:
-    return _with_names(_filled(REPLACE_MACHINE, {"HOST": host}, REPLACE_MACHINE.note), names, survivors=())
+    return _with_names(REPLACE_MACHINE.filled({"HOST": host}, note=REPLACE_MACHINE.note), names, survivors=())
 
 
 def _survivors(status: Servers, running: Set[int]) -> list[int]:
@@ -218,15 +220,9 @@ def _with_names(hint: Hint, names: SiteNames, survivors: Sequence[int]) -> Hint:
     if "SITE" not in hint.words:
         return hint
     if names.site:
-        return _filled(hint, {"SITE": names.site}, hint.note)
-    return _filled(hint, {}, "; ".join(filter(None, [hint.note, "SITE is the folder that `cluster init` has filled"])))
-
-
-def _filled(hint: Hint, values: Mapping[str, str], note: str) -> Hint:
-    """Return the hint with values for some of its placeholders, and with another note."""
-    words = [values.get(word, word) for word in hint.words]
-    condition, loses_data = hint.condition, hint.loses_data
-    return Hint("{} " * len(words), *words, needs=hint.needs, condition=condition, note=note, loses_data=loses_data)
+        return hint.filled({"SITE": names.site}, note=hint.note)
+    notes = [hint.note, "SITE is the folder that `cluster init` has filled"]
+    return hint.filled({}, note="; ".join(filter(None, notes)))
 
 
 def _actions_first(hints: list[Hint]) -> list[Hint]:

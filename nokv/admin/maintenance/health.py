@@ -582,7 +582,9 @@ def _judge_emptiness(facts: Facts) -> Iterator[Finding]:
 
 def _emptiness_risks(facts: Facts) -> list[str]:
     """Describe any other cluster without data. It stays healthy, because scripts wait for that before the move."""
-    return [f"{_NO_REGION}; nokv migrate run --to brings it"] if not facts.is_site and _is_empty(facts) else []
+    return (
+        [f"{_NO_REGION}; nokv migrate run moves a directory into it"] if not facts.is_site and _is_empty(facts) else []
+    )
 
 
 def _progress(catch_up: CatchUpProgress) -> str:

@@ -171,7 +171,7 @@ def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: p
     ok(*INIT)
     start = Hint("serve --store-id 3 ...", note=START_IT)
     hints = [start, Hint("store replace 3", condition=IF_LOST), NEW_STORE, FIRST_STORE, FIND_STORES]
-    advice = {"next": hints, "meta_roots": [], "stores": []}
+    advice = {"next": hints, "meta_roots": [], "stores": [], "regions": []}
     monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "replace", "add", "recover"]
@@ -193,7 +193,7 @@ def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch:
     local = LocalCluster.load("site/admin")
     local.records += [ProcessRecord(f"store-{number}", "store", number, "127.0.0.1:9", "", "", "") for number in (1, 3)]
     monkeypatch.setattr(ProcessRecord, "state", property(lambda record: "dead" if record.id == 3 else "running"))
-    advice = {"next": [convert_without(["store-3"]), Hint("regions")], "meta_roots": [], "stores": []}
+    advice = {"next": [convert_without(["store-3"]), Hint("regions")], "meta_roots": [], "stores": [], "regions": []}
     monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(local)["next"]
     assert [command.words[:2] for command in commands] == [("cluster", "start"), ("upgrade", "enable")]

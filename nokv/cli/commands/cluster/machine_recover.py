@@ -84,7 +84,8 @@ def recover(
     if not dry_run and not was_running:
         steps.append(Hint("cluster up --db {}", directory, needs=Needs.NOTHING, note="or start its unit"))
     if report.is_needed and not dry_run:
-        steps.append(Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, note="for each lost one"))
+        remark = "prints the `cluster replace` for each lost machine"
+        steps.append(Hint("status --db {}", directory, needs=Needs.NOTHING, note=remark))
     emit("cluster-recover", {**payload, "next": steps}, output, _result_text)
 
 
