@@ -5,6 +5,7 @@ In a *site*, which `nokv cluster init` has prepared, machine N has the folder no
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
@@ -95,8 +96,14 @@ class SiteNames:
     def is_machine(self, number: int) -> bool:
         return number < SOURCE_STORE_MIN or number in self.hosts
 
-    def folder(self, number: int) -> str:
-        return self.paths.get(number, f"node-{number}")
+    def folder(self, host: str) -> str:
+        """Return the folder of the machine with this host, or a placeholder if its number is unknown."""
+        number = self.number_of(host)
+        return self.paths.get(number, f"node-{number}") if number else "FOLDER"
+
+    def in_order(self, hosts: Iterable[str]) -> list[str]:
+        """Sort hosts by the numbers of their machines. Those without a known number come last."""
+        return sorted(set(hosts), key=lambda host: (self.number_of(host) or math.inf, host))
 
     def number_of(self, host: str) -> int:
         """Return the number of the latest machine with this host, or 0."""
@@ -114,28 +121,30 @@ def for_machines(hints: Iterable[Hint]) -> list[Hint]:
     return advice
 
 
-def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames) -> list[Hint]:
-    """Return the advice for a site, whose servers and regions have these rows in the status."""
+def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames, coordinators: Iterable[str]) -> list[Hint]:
+    """Return the advice for a site with this status. `coordinators` has the addresses of those that answer."""
     servers: list[RootRow | StoreRow] = [*status["meta_roots"], *status["stores"]]
     machines = [server for server in servers if names.is_machine(server["id"])]
     names = replace(names, hosts={**names.hosts, **{one["id"]: host_of(one["address"]) for one in machines}})
-    running = {server["id"] for server in machines if server["state"] == "up"}
+    # Without the rooted log, only its coordinator shows that a machine without a meta-root runs.
+    running = {host_of(one["address"]) for one in machines if one["state"] == "up"} | set(map(host_of, coordinators))
 
     # One command starts all machines that are down, so that the advice for their loss stays near the top.
     hints = list(hints)
     silent = [_server_of(hint, names) for hint in hints if hint.note == health.START_IT]
-    down = sorted({server.host for server in silent if server.host and server.number not in running})
+    down = names.in_order({server.host for server in silent if server.host} - running)
     # A machine can be replaced only while the meta-roots have a leader.
     can_change = not status["meta_roots"] or any(root["leads"] for root in status["meta_roots"])
-    survivors = _survivors(status, running)
+    survivors = _survivors(status, running, names)
 
     advice: list[Hint] = []
     for hint in hints:
         if hint.note == health.START_IT:
             server = _server_of(hint, names)
-            advice.append(_start_server(server, names) if server.number in running else _start_machines(down, names))
+            runs_partly = server.number and server.host in running
+            advice.append(_start_server(server, names) if runs_partly else _start_machines(down, names))
         elif hint.words == health.FIRST_STORE.words:
-            advice.append(_start_machines(down or list(names.hosts.values()), names))
+            advice.append(_start_machines(down or names.in_order(names.hosts.values()), names))
         elif hint.condition == health.IF_LOST and not is_conversion(hint):
             host = names.hosts.get(int(hint.words[-1]))
             advice += [_replace_machine(host, names) if host else hint] if can_change else []
@@ -148,14 +157,12 @@ def for_site(hints: Iterable[Hint], status: Servers, names: SiteNames) -> list[H
     return _actions_first(advice)
 
 
-def recover_on(numbers: Sequence[int], names: SiteNames, hint: Hint = RECOVER_MACHINE) -> Hint:
+def recover_on(hosts: Sequence[str], names: SiteNames, hint: Hint = RECOVER_MACHINE) -> Hint:
     """Return a `cluster recover` for the first of these machines. Its note names the others."""
-    if not numbers:
+    if not hosts:
         return hint
-    first, *others = numbers
-    note = f"on {names.hosts[first]}{_likewise(others, names, 'then')}"
-    note += "" if hint.note == RECOVER_MACHINE.note else f"; {hint.note}"
-    return hint.filled({"FOLDER": names.folder(first)}, note=note)
+    note = _places(hosts, names, "then") + ("" if hint.note == RECOVER_MACHINE.note else f"; {hint.note}")
+    return hint.filled({"FOLDER": names.folder(hosts[0])}, note=note)
 
 
 class _Server(NamedTuple):
@@ -177,43 +184,45 @@ def _server_of(start: Hint, names: SiteNames) -> _Server:
 def _start_server(server: _Server, names: SiteNames) -> Hint:
     note = f"on {server.host}; if it does not stay up, read its log there"
     name = f"{server.role}-{server.number}"
-    return Hint("cluster start {} --db {}", name, names.folder(server.number), needs=Needs.NOTHING, note=note)
+    return Hint("cluster start {} --db {}", name, names.folder(server.host), needs=Needs.NOTHING, note=note)
 
 
 def _start_machines(hosts: Sequence[str], names: SiteNames) -> Hint:
-    numbers = sorted(filter(None, map(names.number_of, hosts)))
-    if not numbers:
+    if not hosts:
         return START_MACHINE
-    first, *others = numbers
-    note = f"on {names.hosts[first]}{_likewise(others, names, 'and')}; if it runs, read the logs there"
-    return START_MACHINE.filled({"FOLDER": names.folder(first)}, note=note)
+    note = f"{_places(hosts, names, 'and')}; if it runs, read the logs there"
+    return START_MACHINE.filled({"FOLDER": names.folder(hosts[0])}, note=note)
 
 
-def _likewise(numbers: Sequence[int], names: SiteNames, conjunction: str) -> str:
-    """Return the words of a note that repeat a command on these machines, or "" if there are none."""
-    places = [f"{names.folder(number)} on {names.hosts[number]}" for number in numbers[:NAMED_MAX]]
-    places += [f"{len(numbers) - NAMED_MAX:,} more"] if len(numbers) > NAMED_MAX else []
-    return f", {conjunction} with {' and '.join(places)}" if places else ""
+def _places(hosts: Sequence[str], names: SiteNames, conjunction: str) -> str:
+    """Return the note of a command for the first of these machines, which is to be repeated on the others."""
+    first, *others = hosts
+    places = [f"{names.folder(host)} on {host}" for host in others[:NAMED_MAX]]
+    places += [f"{len(others) - NAMED_MAX:,} more"] if len(others) > NAMED_MAX else []
+    return f"on {first}, {conjunction} with {' and '.join(places)}" if places else f"on {first}"
 
 
 def _replace_machine(host: str, names: SiteNames) -> Hint:
     return _with_names(REPLACE_MACHINE.filled({"HOST": host}, note=REPLACE_MACHINE.note), names, survivors=())
 
 
-def _survivors(status: Servers, running: Set[int]) -> list[int]:
-    """Return the running machines that a recovery needs, in the order in which it takes them.
+def _survivors(status: Servers, running: Set[str], names: SiteNames) -> list[str]:
+    """Return the hosts of the running machines that a recovery needs, in the order in which it takes them.
 
     These are the ones with the log of meta-roots that have no leader, and those with replicas of regions that have no
-    majority. If there are none, any machine will do.
+    majority. If there are none, or the stores are not known, any machine may be needed.
     """
     roots = status["meta_roots"]
     voting = [] if any(root["leads"] for root in roots) else [root["id"] for root in roots if root["votes"]]
     lost = (region for region in status["regions"] if not region["majority"])
     holding = sorted({peer["store_id"] for region in lost for peer in region["peers"] if peer["there"]})
-    return [number for number in dict.fromkeys([*voting, *holding]) if number in running] or sorted(running)
+    needed = [host for number in (*voting, *holding) if (host := names.hosts.get(number, "")) in running]
+    if not needed or not status["stores"]:
+        needed += names.in_order(running)
+    return list(dict.fromkeys(needed))
 
 
-def _with_names(hint: Hint, names: SiteNames, survivors: Sequence[int]) -> Hint:
+def _with_names(hint: Hint, names: SiteNames, survivors: Sequence[str]) -> Hint:
     """Fill in the folder of a recovery, or the site's own folder if that is known."""
     if hint.words[:2] == RECOVER_MACHINE.words[:2]:
         return recover_on(survivors, names, hint)

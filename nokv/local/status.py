@@ -71,13 +71,20 @@ async def folder_status(
 
     # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.
     starting = await admin.offload(lambda: _starting_stores(local))
+    answering: list[str] = []  # the addresses of the coordinators
+
+    def note_coordinators(facts: Facts, health: Health) -> None:
+        answering.extend(coordinator.address for coordinator in facts.coordinators if not coordinator.error)
+        if on_judged is not None:
+            on_judged(facts, health)
+
     if local.outside is not None:
         try:
             overview = await cluster(
                 admin.using(coordinators=local.coordinator_addresses),
                 target=target,
                 starting=starting,
-                on_judged=on_judged,
+                on_judged=note_coordinators,
             )
         except Unavailable as error:
             if isinstance(error, NotTrusted) or local.outside.tls_dir != OWN_FOLDER:
@@ -85,14 +92,13 @@ async def folder_status(
             folder = SiteFolder(local.directory, local.outside.coordinators)
             hint = f"start the machines. {folder.silence_hint}. After a loss: {RESTORE_SITE}"
             if isinstance(error, NoMetaRoot):  # A machine is left, and may have the data.
-                names = _site_names(local)
-                number = names.number_of(host_of(error.coordinator))
-                hint = f"start the other machines. After a loss: {recover_on([number] if number else [], names)}"
+                hosts = [host_of(error.coordinator)] if error.coordinator else []
+                hint = f"start the other machines. After a loss: {recover_on(hosts, _site_names(local))}"
             raise Unavailable(str(error), hint=hint) from None
         payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
         if local.promotion is None:  # A directory that has joined does not know how the other machines are run.
             if local.outside.tls_dir == OWN_FOLDER:
-                payload["next"] = aimed(for_site(payload["next"], overview, _site_names(local)), target)
+                payload["next"] = aimed(for_site(payload["next"], overview, _site_names(local), answering), target)
             else:
                 payload["next"] = aimed(for_machines(payload["next"]), target)
     elif local.role("coordinator"):

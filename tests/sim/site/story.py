@@ -655,7 +655,8 @@ class SiteSim(ClusterSim):
             if health is None:
                 hints = self._error_hints
             else:
-                hints = for_site(health["next"], health, SiteNames("site"))
+                answering = [row["address"] for row in health["coordinators"] if not row["error"]]
+                hints = for_site(health["next"], health, SiteNames("site"), answering)
             self.note("status", problems)
             if self.loop.time() > deadline:
                 raise Violation(f"the hints do not lead to healthy: {problems}, next {hints}")
@@ -697,12 +698,12 @@ class SiteSim(ClusterSim):
                 machine = self.machines[int(folder.removeprefix("node-"))]
                 if any(server.name == name and not server.is_wanted for server in machine.servers()):
                     return [_Option(name, Risk.NONE, partial(machine.start, [name]))]
-            case ("cluster", "recover", _, folder, *words) if self.doomed or "--recreate-empty" not in words:
+            case ("cluster", "recover", _, _, *words) if self.doomed or "--recreate-empty" not in words:
                 goal = MachineGoal(recreate_empty="--recreate-empty" in words)
                 risk = Risk.KEYS if goal.recreate_empty else Risk.WRITES
                 name = " ".join(["cluster recover", *words])
-                folders = [folder, *hint.note.split()]  # The note names the machines that come next.
-                named = [one for one in self._running() if folder == "FOLDER" or f"node-{one.number}" in folders]
+                hosts = re.findall(r"\bon (host-\d+)", hint.note)  # The operator goes only where the note says.
+                named = [one for one in self._running() if one.host in hosts or not hosts]
                 return [option(f"{name} on {one.host}", risk, self._recovery(one, goal), one) for one in named]
             case ("cluster", "replace", _, host, *_) if health["lease_holder"]:
                 named = [number for number in sorted(self.lost) if self.machines[number].host == host]

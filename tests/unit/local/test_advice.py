@@ -39,7 +39,8 @@ def site(*lost: int, machines: int = 3) -> Facts:
 
 def advice(facts: Facts, names: SiteNames = NAMES) -> list[str]:
     health = judge(facts)
-    return [hint.removeprefix("nokv ") for hint in aimed(for_site(health["next"], health, names), NO_TARGET)]
+    answering = [coordinator.address for coordinator in facts.coordinators if not coordinator.error]
+    return [hint.removeprefix("nokv ") for hint in aimed(for_site(health["next"], health, names, answering), NO_TARGET)]
 
 
 def test_two_lost_machines_are_one_problem_with_a_start_and_a_recovery() -> None:
@@ -76,6 +77,12 @@ def test_a_recovery_begins_on_a_machine_with_a_meta_root() -> None:
     assert "--db node-4  # if the missing machines never come back; on h4, then with node-5 on h5" in "".join(
         advice(site(1, 2, 3, machines=5))
     )
+
+
+def test_without_the_rooted_log_a_recovery_names_every_machine_that_answers() -> None:
+    facts = replace(site(2, 3, machines=4), stores={}, regions=[])
+    assert "never come back; on h1, then with FOLDER on h4" in advice(facts)[1]
+    assert "never come back; on h1, then with node-4 on h4" in advice(facts, SiteNames(hosts={4: "h4"}))[1]
 
 
 def test_a_lost_machine_that_the_log_never_knew_can_be_replaced() -> None:
