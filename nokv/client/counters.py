@@ -20,7 +20,7 @@ from typing import Any
 from nokv.api.numeric import Addition
 from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import Keyspace
-from nokv.errors import Corruption, NoKVError, UsageError
+from nokv.errors import Corruption, Indeterminate, NoKVError, UsageError
 
 __all__ = ["Counters", "Increment"]
 
@@ -86,9 +86,7 @@ class Counters:
             self._waiting[counter].append(call)
         else:
             self._waiting[counter] = [call]  # An eager task looks for it at once.
-            task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._start_serving(counter, run)
         try:
             return await result
         except asyncio.CancelledError:
@@ -97,32 +95,40 @@ class Counters:
                 self._unfixed[commit.wait] = None
             raise
 
+    def _start_serving(self, counter: _Counter, run: _Run) -> None:
+        task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._served, counter, run))
+
+    def _served(self, counter: _Counter, run: _Run, task: asyncio.Task[None]) -> None:
+        """Replace a task that the program has cancelled, perhaps before it began, if calls still wait for it."""
+        self._tasks.discard(task)
+        if not task.cancelled():
+            return
+        if all(result.done() for _, result in self._waiting[counter]):
+            del self._waiting[counter]
+        else:
+            self._start_serving(counter, run)
+
     async def _serve(self, counter: _Counter, run: _Run) -> None:
         """Commit the waiting increments of one counter, a commit at a time, until none is left."""
-        calls: list[_Call] = []
         _is_serving.set(True)
-        try:
-            # A call whose future is done already has been cancelled by its caller.
-            while waiting := [(increment, result) for increment, result in self._waiting[counter] if not result.done()]:
-                calls, self._waiting[counter] = waiting[:CALLS_MAX], waiting[CALLS_MAX:]
-                commit = self._under_way[counter] = _Commit(calls)
-                try:
-                    outcomes = await self._outcomes(counter, [increment for increment, _ in calls], run)
-                finally:
-                    del self._under_way[counter]
-                    self._unfixed.pop(commit.wait, None)
-                    commit.ended.set_result(None)
-                for (_, result), outcome in zip(calls, outcomes, strict=True):
-                    if result.done():
-                        continue
-                    if isinstance(outcome, Exception):
-                        result.set_exception(outcome)
-                    else:
-                        result.set_result(outcome)
-                await asyncio.sleep(0)  # The callers that have just been woken may join the next commit.
-        finally:
-            for _, result in (*calls, *self._waiting.pop(counter)):  # These are unanswered only at a shutdown.
-                result.cancel()
+        # A call whose future is done already has been cancelled by its caller.
+        while waiting := [(increment, result) for increment, result in self._waiting[counter] if not result.done()]:
+            calls, self._waiting[counter] = waiting[:CALLS_MAX], waiting[CALLS_MAX:]
+            commit = self._under_way[counter] = _Commit(calls)
+            try:
+                _answer(calls, await self._outcomes(counter, [increment for increment, _ in calls], run))
+            except asyncio.CancelledError:
+                message = "the task that committed this increment was cancelled"
+                _answer(calls, [Indeterminate(message, hint="read the counter") for _ in calls])
+                raise
+            finally:
+                del self._under_way[counter]
+                self._unfixed.pop(commit.wait, None)
+                commit.ended.set_result(None)
+            await asyncio.sleep(0)  # The callers that have just been woken may join the next commit.
+        del self._waiting[counter]
 
     async def _outcomes(self, counter: _Counter, increments: list[Increment], run: _Run) -> list[Any]:
         """Commit the increments together, and return the result or the error of each."""
@@ -149,6 +155,17 @@ class Counters:
             stored, total = addition.apply(key, stored or None)
             sums.append(total)
         return sums
+
+
+def _answer(calls: list[_Call], outcomes: list[Any]) -> None:
+    """Give each call that still waits its sum or its error."""
+    for (_, result), outcome in zip(calls, outcomes, strict=True):
+        if result.done():
+            continue
+        if isinstance(outcome, Exception):
+            result.set_exception(outcome)
+        else:
+            result.set_result(outcome)
 
 
 async def _add_in_transaction(increments: list[Increment], txn: Any) -> list[Any]:

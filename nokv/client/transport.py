@@ -166,6 +166,7 @@ class StoreStream:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = math.inf
         self._task = asyncio.create_task(self._run(), name=f"nokv stream to {address}")
+        self._task.add_done_callback(self._fail_if_never_run)
 
     def submit(
         self,
@@ -242,7 +243,7 @@ class StoreStream:
         has_backlog = self._queue or self._uploads or self._dropped
         if self._writer is None or has_backlog or len(request.commands) > DIRECT_BYTES:
             return
-        if self._loop.time() - self._alive_loop_s > IDLE_S or self._wake.is_set():
+        if self._loop.time() - self._alive_loop_s > IDLE_S or self._wake.is_set() or self._task.cancelling():
             return
         pending.sent = self._writer(encode_request([request]))
         if pending.sent:
@@ -478,6 +479,11 @@ class StoreStream:
             if not pending.future.done():
                 pending.future.set_result((reply, results))
         return True
+
+    def _fail_if_never_run(self, _task: asyncio.Task[None]) -> None:
+        """A task that is cancelled before it has begun skips all of `_run`."""
+        if not self._broken:
+            self._fail("the stream was cancelled")
 
     def _fail(self, reason: str) -> None:
         """Leave the pool, and fail all pending requests with StreamBroken."""

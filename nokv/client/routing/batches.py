@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Request, requests_of
@@ -236,6 +237,17 @@ class Batcher:
             task = loop.create_task(self._run(queue, request, began_s, more=len(requests) > 1))
             self._running[task] = request
             queue.under_way.add(task)
+            task.add_done_callback(partial(self._release_unsent, queue, request))
+
+    def _release_unsent(self, queue: _StoreQueue, request: Request, task: asyncio.Task[None]) -> None:
+        """Let the callers go on alone if the task was cancelled before it began, which skips all of `_run`."""
+        if not task.cancelled():
+            return
+        self._running.pop(task, None)
+        queue.under_way.discard(task)
+        for call in request.calls:
+            if not call.waiter.done():
+                call.waiter.set_result(ALONE)
 
     async def _run(self, queue: _StoreQueue, request: Request, began_s: float, *, more: bool) -> None:
         """Send one request of a batch, and give each of its callers a result or an exception."""

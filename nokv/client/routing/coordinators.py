@@ -163,18 +163,23 @@ class Coordinators:
                 logger.warning("%s", error)
 
     def _plan_refresh(self) -> None:
-        """Call `_ask_again` after REFRESH_S."""
+        """Call `_ask_again` after REFRESH_S, and then plan the next call."""
         loop = asyncio.get_running_loop()
         reference = weakref.ref(self)  # A dropped client must not be kept alive.
 
         def begin() -> None:
             if (coordinators := reference()) is not None:
-                coordinators._refresh = loop.create_task(coordinators._ask_again())
+                task = coordinators._refresh = loop.create_task(coordinators._ask_again())
+                task.add_done_callback(plan_next)
+
+        def plan_next(_task: asyncio.Task[None]) -> None:  # This also runs if the program has cancelled the task.
+            if (coordinators := reference()) is not None and not coordinators._is_closed:
+                coordinators._plan_refresh()
 
         self._refresh = loop.call_later(REFRESH_S, begin)
 
     async def _ask_again(self) -> None:
-        """Make the smallest call whose answer names the coordinators, and plan the next one."""
+        """Make the smallest call whose answer names the coordinators."""
         try:
             if self._tls is not None and (certificate := self._tls.material().certificate) != self._certificate:
                 # The coordinators warn of the old certificate until a new connection shows them the renewed one.
@@ -185,7 +190,6 @@ class Coordinators:
             logger.debug("the coordinators are asked again later: %s", error)
             with suppress(NoKVError, OSError):  # An operator may have copied the folder again, or may be doing so.
                 self.include(() if self._folder is None else read_members(self._folder.path).coordinators)
-        self._plan_refresh()
 
     def _error_of(self, refusals: list[NoKVError], timeout_s: float) -> NoKVError:
         """Return the error of a call that no coordinator has answered."""

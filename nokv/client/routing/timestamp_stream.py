@@ -51,6 +51,7 @@ class TimestampStream:
         if self._call is None:
             self._call = method(self._channel, pb.DESCRIPTOR, "Coordinator", "Tso")()
             self._reader = self._loop.create_task(self._read())
+            self._reader.add_done_callback(lambda _: self.end())  # The program may cancel it, too.
             self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
         if not self._call.write_now(request):  # The stream is not ready yet, or its buffer is full.
             return None

@@ -30,6 +30,7 @@ from nokv.client.txn.readpoint import ReadPoint
 from nokv.cluster.keyspace import CATALOG_KEY, KeyRange, Keyspace, own_ranges
 from nokv.cluster.mvcc.changes import INDEXING, ChangePage, RawChange
 from nokv.errors import (
+    Closed,
     DeadlineExceeded,
     FellBehind,
     NoKVError,
@@ -108,7 +109,7 @@ class ChangeFeed:
         if self._loop is None and not self.closed:
             self._loop = asyncio.get_running_loop()
             self._backend.on_close.add(self.fail)
-            self._spawn(self._run())
+            self._spawn(self._run()).add_done_callback(self._fail_if_cancelled)
 
     async def open(self) -> None:
         """Wait for the first change, or until there is known to be none yet. Raise the error that prevents that."""
@@ -179,6 +180,11 @@ class ChangeFeed:
         self._listeners.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)
+
+    def _fail_if_cancelled(self, task: asyncio.Task[None]) -> None:
+        """Leave no reader waiting if the program has cancelled the main task, as a shutdown does with all tasks."""
+        if task.cancelled() and not self.closed:
+            self.fail(Closed("the watcher's task was cancelled", hint="continue with watch(after=watcher.sequence)"))
 
     def _wake_waiters(self) -> None:
         """Wake the tasks whose condition holds. Call this whenever one may have changed."""

@@ -21,6 +21,7 @@ class Finishing:
         task = asyncio.get_running_loop().create_task(self._run(work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: work.close())  # If it never began, Python would warn of it.
         return task
 
     async def _run(self, work: Coroutine[Any, Any, object]) -> None:

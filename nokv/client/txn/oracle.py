@@ -156,6 +156,7 @@ class Timestamps:
         self._control = control
         self._open: dict[int, _Callers] = {}  # the requests that have not been sent, by `hold_ms`
         self._tasks: set[asyncio.Task[None]] = set()
+        self._is_closed = False
 
     async def take(self, timeout_s: float, hold_ms: int) -> int:
         """Return a new timestamp. The versions that are visible at it are kept for `hold_ms`."""
@@ -184,11 +185,14 @@ class Timestamps:
             del self._open[hold_ms]
         task = asyncio.get_running_loop().create_task(self._ask(hold_ms, waiting))
         self._tasks.add(task)
-        task.add_done_callback(partial(self._ended, waiting))
+        task.add_done_callback(partial(self._ended, hold_ms, waiting))
 
-    def _ended(self, waiting: _Callers, task: asyncio.Task[None]) -> None:
-        """Leave no caller waiting. Only a close cancels the task, possibly before it has begun."""
+    def _ended(self, hold_ms: int, waiting: _Callers, task: asyncio.Task[None]) -> None:
+        """Leave no caller waiting. A close or the program may cancel the task, possibly before it has begun."""
         self._tasks.discard(task)
+        if task.cancelled() and not self._is_closed and not all(future.done() for future, _ in waiting):
+            self._send(hold_ms, waiting)
+            return
         error = Closed("the client is closed") if task.cancelled() else task.exception()
         if error is not None:
             _fail_all(waiting, error)
@@ -206,6 +210,7 @@ class Timestamps:
                 future.set_result(first + AHEAD + number)
 
     async def close(self) -> None:
+        self._is_closed = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -223,37 +228,52 @@ class Holds:
     def __init__(self, control: Coordinators) -> None:
         self._control = control
         self._holds: weakref.WeakSet[Hold] = weakref.WeakSet()
-        self._renewing: asyncio.Task[None] | None = None
+        # The pauses are timers and not a task, so that a program which cancels all tasks does not end the renewals.
+        self._renewing: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     def keep(self, hold: Hold) -> None:
         """Renew `hold` from now on, until it is released or no longer referenced."""
         hold.released = False
         self._holds.add(hold)
-        if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.get_running_loop().create_task(self._renew())
+        if self._renewing is None:
+            self._plan_renewal()
 
-    async def _renew(self) -> None:
-        """Renew the holds periodically, until none is left. Forget those that the coordinator refuses."""
-        pause_s = HOLD_MS / 1000 / 3  # so a hold survives a renewal that fails
-        while True:
-            await asyncio.sleep(pause_s)
-            timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}
-            if not timestamps:
-                return
-            renewed_ms: set[int] = set()
-            refused: set[int] = set()
-            for timestamp, renew_ms in sorted(timestamps):
-                if renew_ms in renewed_ms:
-                    continue  # The hold on an older timestamp keeps these versions too, and for as long.
-                with contextlib.suppress(NoKVError):  # try again later; at worst a store reports it as too old
-                    if await self._control.renew(timestamp, renew_ms, pause_s):
-                        renewed_ms.add(renew_ms)
-                    else:
-                        refused.add(timestamp)
-            # The next lease holder would not know that these have ended or were released, and would accept them.
-            self._holds -= [hold for hold in self._holds if hold.timestamp in refused]
+    def _plan_renewal(self) -> None:
+        self._renewing = asyncio.get_running_loop().call_later(_renewal_s(), self._begin_renewal)
+
+    def _begin_renewal(self) -> None:
+        self._renewing = None
+        if timestamps := {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}:
+            self._renewing = asyncio.get_running_loop().create_task(self._renew(sorted(timestamps)))
+            self._renewing.add_done_callback(self._renewed)
+
+    def _renewed(self, task: asyncio.Task[None]) -> None:
+        if self._renewing is task:  # Otherwise the client is closing.
+            self._plan_renewal()
+
+    async def _renew(self, timestamps: list[tuple[int, int]]) -> None:
+        """Renew the holds once, oldest first. Forget those that the coordinator refuses."""
+        renewed_ms: set[int] = set()
+        refused: set[int] = set()
+        for timestamp, renew_ms in timestamps:
+            if renew_ms in renewed_ms:
+                continue  # The hold on an older timestamp keeps these versions too, and for as long.
+            with contextlib.suppress(NoKVError):  # try again later; at worst a store reports it as too old
+                if await self._control.renew(timestamp, renew_ms, _renewal_s()):
+                    renewed_ms.add(renew_ms)
+                else:
+                    refused.add(timestamp)
+        # The next lease holder would not know that these have ended or were released, and would accept them.
+        self._holds -= [hold for hold in self._holds if hold.timestamp in refused]
 
     async def close(self) -> None:
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.gather(self._renewing, return_exceptions=True)
+        renewing, self._renewing = self._renewing, None
+        if renewing is not None:
+            renewing.cancel()
+        if isinstance(renewing, asyncio.Task):
+            await asyncio.gather(renewing, return_exceptions=True)
+
+
+def _renewal_s() -> float:
+    """Return the time between two renewals, with which a hold survives one that fails."""
+    return HOLD_MS / 1000 / 3

@@ -207,15 +207,17 @@ class Channel:
                     raise
 
     async def _connected(self) -> Connection:
-        conn = self.live()
-        if conn is not None:
-            return conn
-        if self._state is SHUTDOWN:
-            raise RpcError(StatusCode.CANCELLED, "the channel was closed", unprocessed=True)
-        if self._dialling is None and asyncio.get_running_loop().time() < self._backoff_until_s:
-            raise RpcError(StatusCode.UNAVAILABLE, self._failure, unprocessed=True)
-        # All waiting calls share one attempt, so the cancellation of one must not end it.
-        return await asyncio.shield(self._dialling or self._dial())
+        while (conn := self.live()) is None:
+            if self._state is SHUTDOWN:
+                raise RpcError(StatusCode.CANCELLED, "the channel was closed", unprocessed=True)
+            if self._dialling is None and asyncio.get_running_loop().time() < self._backoff_until_s:
+                raise RpcError(StatusCode.UNAVAILABLE, self._failure, unprocessed=True)
+            # All waiting calls share one attempt, so the cancellation of one must not end it, nor the reverse.
+            attempt = self._dialling or self._dial()
+            await asyncio.wait([attempt])
+            if not attempt.cancelled():
+                return attempt.result()
+        return conn
 
     def _dial(self) -> asyncio.Task[Connection]:
         self._set_state(CONNECTING)
@@ -225,7 +227,9 @@ class Channel:
 
     def _dialled(self, task: asyncio.Task[Connection]) -> None:
         self._dialling = None
-        if not task.cancelled():
+        if task.cancelled():  # Unless the channel is closed, the next call dials again.
+            self._set_state(IDLE)
+        else:
             task.exception()  # Mark the exception as retrieved, since there may be no caller.
 
     async def _connect(self) -> Connection:
@@ -345,9 +349,18 @@ class _Call:
         if conn is not None:
             self._begin(conn)
         else:
-            self._connecting = self._loop.create_task(self._connect())
+            self._connect_soon()
 
     # -- starting the call ---------------------------------------------------------------------------------------------
+    def _connect_soon(self) -> None:
+        self._connecting = self._loop.create_task(self._connect())
+        self._connecting.add_done_callback(self._end_if_cancelled)
+
+    def _end_if_cancelled(self, task: asyncio.Task[None]) -> None:
+        """Leave no caller waiting if the program has cancelled the task, possibly before it has begun."""
+        if task.cancelled():
+            self._end(StatusCode.UNAVAILABLE, "connecting was cancelled")
+
     async def _connect(self) -> None:
         """Wait for a connection, after a pause if the call was rejected repeatedly, and begin the call on it."""
         try:
@@ -357,9 +370,6 @@ class _Call:
         except RpcError as error:
             self._end(error.code(), error.details() or "")
             return
-        except asyncio.CancelledError:
-            self._end(StatusCode.CANCELLED, "the channel was closed")
-            raise
         if not self._over.done():
             self._begin(conn)
             conn.flush()
@@ -390,7 +400,7 @@ class _Call:
         self._channel.ended(self._conn)
         self._conn = self._stream = None
         self._resends += 1
-        self._connecting = self._loop.create_task(self._connect())
+        self._connect_soon()
 
     def _keep(self, message: bytes) -> None:
         """Keep a message for a resend, or give resending up if too much has been sent."""

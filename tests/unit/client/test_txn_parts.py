@@ -126,6 +126,19 @@ async def test_holds_are_renewed_while_they_are_in_use():
 
 
 @virtual
+async def test_holds_are_renewed_after_all_tasks_were_cancelled():
+    control = Coordinator()
+    holds, kept = Holds(control), Hold(1)
+    holds.keep(kept)
+    await asyncio.sleep(1)
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        task.cancel()
+    await asyncio.sleep(10)
+    assert len(control.renewed) == 2
+    await holds.close()
+
+
+@virtual
 async def test_only_the_oldest_hold_of_each_length_that_the_coordinator_accepts_is_renewed():
     async def renew(timestamp, hold_ms, timeout_s):
         asked.append(timestamp)
