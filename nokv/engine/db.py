@@ -86,6 +86,7 @@ if TYPE_CHECKING:
     from nokv.engine.tree.ingest import FamilyRanges
     from nokv.engine.tree.size_estimates import Piece
     from nokv.engine.tree.verify import VerifyReport
+    from nokv.engine.wal.index import LogIndex
     from nokv.engine.watch import Source, Watcher
 
 __all__ = ["DB"]
@@ -164,6 +165,7 @@ class DB(Core, DirectoryMapping):
     _location: frozenset[str] = frozenset()  # no other handle writes here; see _ext/base/scopes.pyx
     _family_type = Family
     _transaction_type = Transaction
+    _log_index: LogIndex | None = None  # the first watcher creates it
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
     _has_news = False  # a read-only database has seen changes that `refresh` has not reported yet
@@ -394,6 +396,7 @@ class DB(Core, DirectoryMapping):
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes have left the
         log, which keeps four times `wal_segment_bytes` for open watchers, and NotFound after the family has been
         dropped. Expiry is not a change."""
+        from nokv.engine.wal.index import LogIndex
         from nokv.engine.watch import Watcher
 
         self._check_open()
@@ -405,7 +408,8 @@ class DB(Core, DirectoryMapping):
             raise NotFound(f"family {number} does not exist")
         check_family = partial(self._family_number, handle)  # raises NotFound after a drop
         log = f"{self.path}/{WAL_DIRECTORY}"
-        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check_family, after)
+        self._log_index = self._log_index or LogIndex(self._files, log)
+        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check_family, after, self._log_index)
 
         # A watcher learns of a drop from the logged deletion of the family's keys. Another thread may have logged that
         # before the watcher's position. If its drop is still running, tell the watcher. If it has ended, raise.

@@ -26,6 +26,7 @@ from nokv.engine.background.signal import Signal
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.wal import Wal
 from nokv.engine.wal.follow import Follower
+from nokv.engine.wal.index import LogIndex
 from nokv.engine.write.writer import Writer
 from nokv.env.ports import Files
 from nokv.errors import Corruption, FellBehind, NotFound
@@ -68,6 +69,7 @@ class LogCursor:
     `prefix` begins with the id of the family. `check_family` raises NotFound once the family has been dropped.
     `start` is where the log ended shortly before `sequence` was read. It saves reading the segment from its beginning,
     and is only a hint: if the records there do not continue `sequence`, the cursor searches for those that do.
+    Without `start`, the first read takes such a hint from `index`, if there is one.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class LogCursor:
         segment: int,
         sequence: int,
         start: LogEnd | None,
+        index: LogIndex | None = None,
     ) -> None:
         self.prefix = prefix
         self.wanted = [prefix]  # the sorted prefixes whose records `read` keeps
@@ -90,6 +93,7 @@ class LogCursor:
         self._log = log  # the path of its directory
         self._check_family = check_family
         self._start = start  # None after the first read
+        self._index = index  # the same
         self._reader: tuple[LiveSegmentReader, int] | None = None  # the mapped current segment, and its end
 
     def at_the_end(self, source: Source) -> LogCursor:
@@ -108,9 +112,11 @@ class LogCursor:
 
     def read(self, target: int) -> None:
         """Advance by about a megabyte, and at most to the sequence `target`. Raises FellBehind and NotFound."""
+        if self._start is None and self._index is not None:
+            self._start = self._index.find(self.sequence + 1)
         if self._start is not None:
             self._map_at(*self._start)
-            self._start = None
+        self._start = self._index = None
         mapped = self._reader
         if mapped is not None:
             segment, end = mapped
@@ -143,6 +149,7 @@ class LogCursor:
         with contextlib.suppress(Corruption, FileNotFoundError):
             segment, end, _path = next(follower.segments())
             self._reader = (segment, end)
+            self.segment = self.segment or segment.number
 
     def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
         """Read one piece of a segment into `pending`. Return False if that has not moved the position."""
@@ -159,7 +166,7 @@ class LogCursor:
         if sequence > self.sequence:
             self.segment = segment
             self.sequence = sequence
-            self._reader = self._start = None
+            self._reader = self._start = self._index = None
 
     def release(self) -> None:
         """Unmap the current segment, whose disk space would otherwise stay in use."""
@@ -211,8 +218,9 @@ class Watcher:
         prefix: bytes,
         check_family: Callable[[], object],
         after: int | None = None,
+        index: LogIndex | None = None,
     ) -> None:
-        """`check_family` raises NotFound once the family has been dropped."""
+        """`check_family` raises NotFound once the family has been dropped. `index` finds `after` in the log."""
         start = source.log_end()
         segment, sequence = source.position()
         if after is not None and after != sequence:
@@ -221,7 +229,7 @@ class Watcher:
                 raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
             segment, sequence, start = OLDEST_SEGMENT, after, None
         self._source = source
-        self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence, start)
+        self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence, start, index)
         self.closed = False
 
     @property

@@ -10,6 +10,9 @@ from nokv.env.ports import Buffer
 def read_changes(
     segment: LiveSegmentReader, end: int, after: int, target: int, prefixes: list[bytes], out: Any
 ) -> int: ...
+def mark_batches(
+    segment: LiveSegmentReader, end: int, sequence: int, gap_bytes: int, marks: list[tuple[int, int, int]]
+) -> bool: ...
 
 class TailCore(Core):
     flushed: int

@@ -153,6 +153,31 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
     return after
 
 
+def mark_batches(LiveSegmentReader segment not None, uint64_t end, uint64_t sequence, uint64_t gap_bytes, list marks not None):
+    """Read up to the batch that has `sequence`, and return False if the segment ends before it.
+
+    Append (first sequence, segment, offset) to `marks` for each batch that is not within `gap_bytes` of the last mark."""
+    cdef const uint8_t* data = NULL
+    cdef uint64_t at = segment.offset, marked_at = 0
+    cdef uint32_t size = 0
+    cdef int record_type = 0
+    cdef bint has_mark = False
+    if marks:
+        _, number, marked_at = marks[len(marks) - 1]
+        has_mark = number == segment.number
+    while segment.next(end, &record_type, &data, &size):
+        if record_type == RECORD_BATCH and size >= BATCH_HEADER_SIZE:
+            if not has_mark or at >= marked_at + gap_bytes:
+                marks.append((get_fixed64(data), segment.number, at))
+                has_mark, marked_at = True, at
+            if get_fixed64(data) + get_fixed32(data + COUNT_OFFSET) > sequence:
+                return True
+        at = segment.offset
+    if segment.no_memory:
+        raise MemoryError()
+    return False
+
+
 @cython.no_gc_clear          # memory that a cursor points into must outlive it, even when a cycle is collected
 cdef class TailCore(Core):
     """The tables of one manifest, and a memtable with the newer records of the log. Only `follow` writes to it."""
@@ -164,7 +189,7 @@ cdef class TailCore(Core):
     cdef public uint64_t flushed        # the newest sequence in these tables
     cdef public bint may_skip           # sequences may be missing in the log
     cdef readonly bint skipped          # sequences were missing
-    cdef public uint64_t record_bytes_max   # `follow` stops before a larger record; 0 means no limit
+    cdef public uint64_t record_bytes_max   # `follow` stops before a larger record that the tables lack; 0 means no limit
     cdef public bint oversized          # `follow` has stopped before such a record
     cdef public bint broken             # the tail cannot advance any more
 
@@ -207,7 +232,7 @@ cdef class TailCore(Core):
                 return False
             if has_budget:
                 spend(<size_t>self.next_size() * REPLAY_COST + ENTRY_COST)
-            if self.record_bytes_max and self.next_size() > self.record_bytes_max:
+            if self.record_bytes_max and self.next_size() > self.record_bytes_max and self.next_sequence() > last:
                 self.oversized = True
                 return False
             if not self.segment.next(self.end, &kind, &data, &size):
@@ -256,6 +281,14 @@ cdef class TailCore(Core):
         if at + RECORD_HEADER_SIZE > min(self.end, <uint64_t>self.segment.data.shape[0]):
             return 0
         return get_fixed32(&self.segment.data[at] + LENGTH_OFFSET)
+
+    @cython.final
+    cdef inline uint64_t next_sequence(self) noexcept:
+        """Return the first sequence of the next record, which is only a hint too."""
+        cdef uint64_t at = self.segment.offset + RECORD_HEADER_SIZE
+        if at + BATCH_HEADER_SIZE > <uint64_t>self.segment.data.shape[0]:
+            return 0
+        return get_fixed64(&self.segment.data[at])
 
     @cython.final
     cdef int insert(self, const uint8_t* data, uint32_t size, uint32_t count) except -1:

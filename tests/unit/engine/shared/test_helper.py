@@ -195,6 +195,24 @@ def test_readers_copy_neither_large_records_nor_the_log_after_a_compaction(join,
     assert db._fresh() is before and len(db[b"large"]) == 1 << 20
 
 
+def test_a_large_record_is_flushed_for_readers_only_once(join, monkeypatch):
+    db, requests = join(), []
+    db.put(b"large", bytes(10_000))
+    db.flush()
+    ask, begin = db._ask, tail.Tail.__init__
+
+    def with_small_limit(new_tail, *arguments):
+        begin(new_tail, *arguments)
+        new_tail.record_bytes_max = 1000
+
+    monkeypatch.setattr(tail.Tail, "__init__", with_small_limit)
+    monkeypatch.setattr(db, "_ask", lambda *request: requests.append(request) or ask(*request))
+    for n in range(5):
+        db.put(b"step", b"%d" % n)
+        assert db.get(b"step") == b"%d" % n
+    assert not requests
+
+
 def test_old_snapshots_keep_their_data_in_files(join, monkeypatch):
     monkeypatch.setattr(tail, "RETIRED_BUFFERS_MAX", 0)
     db, snapshots = join(), []

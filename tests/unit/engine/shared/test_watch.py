@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 import nokv
+from nokv.engine.wal import index
 from tests.unit.engine.shared.processes import SMALL
 
 
@@ -228,6 +230,31 @@ def test_a_new_watcher_does_not_read_earlier_records(handles, monkeypatch):
         writer.put(b"a", b"1")
         assert next(watcher).key == b"a"
     assert 0 < sum(sizes) < 200
+
+
+def test_a_resumed_watcher_reads_the_earlier_writes_only_once(handles, monkeypatch):
+    writer, db = handles
+    first, sizes = writer.sequence, []
+    for n in range(300):
+        writer.put(b"%d" % n, b"")
+
+    def measured(function, segment, *arguments):
+        began = segment.offset
+        result = function(segment, *arguments)
+        sizes.append(segment.offset - began)
+        return result
+
+    monkeypatch.setattr(index, "GAP_BYTES", 200)
+    monkeypatch.setattr(index, "mark_batches", partial(measured, index.mark_batches))
+    monkeypatch.setattr("nokv.engine.watch.read_changes", partial(measured, nokv.engine.watch.read_changes))
+    for is_indexed, n in [(False, 299), *((True, n) for n in (299, 298, 290, 295))]:
+        sizes.clear()
+        with db.watch(after=first + n) as watcher:
+            assert next(watcher).key == b"%d" % n
+        assert (sum(sizes) < 1000) == is_indexed
+    for n in range(0, 300, 7):
+        with db.watch(after=first + n) as watcher:
+            assert [change.key for change in iter(watcher.poll, None)] == [b"%d" % each for each in range(n, 300)]
 
 
 @pytest.mark.parametrize("error", [-8, 3, "one record", 1 << 40])
