@@ -143,16 +143,18 @@ class Background:
 
     def _may_hold_waste(self, store: WritableStore) -> bool:
         """Return False if only a write could give the cleaner work, so that most opens need no timer."""
+        version = self.versions.current
+        if store._view.mem.ranges() or any(table.ranges() is not None for level in version.levels for table in level):
+            return True
         if not self.cleaner.may_have_waste():
             return False
-        version = self.versions.current
         # A single sorted run, without newer writes, has waste only if it has deletes or values that expire.
         # Each table of level 0 is a run, and so is each deeper level that has tables.
         runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
         if runs > 1 or len(store._view.mem) or self.versions.values.dead_bytes():
             return True
         properties = (table.properties for level in version.levels for table in level)
-        return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in properties)
+        return any(each["deletes"] or each["expiring"] for each in properties)
 
     def shorten_log(self, store: WritableStore) -> None:
         """Free the segments that earlier processes have left, if the memtable has been read from many."""

@@ -111,6 +111,9 @@ class Cleaner:
         self._settled_state: object = None  # `_state` at the last measurement if no waste had grown, or else None
         self._last_excess_writes = self._excess_writes(store)  # at the last `advance`
         self._writes_per_s: float | None = None  # the rate of `_excess_writes`; None before the first `advance`
+        self._written_s = 0.0  # the time of the last `advance` that has noticed a write
+        self._written_sequence = store.sequence  # the store's sequence at that time
+        self._written_first_new = versions.next_file_number  # the next file number at that time
         self.hurried = False  # `DB._reclaim` sets this. All waste then counts as old, until none is due.
 
         # What a close needs for deciding whether to clean up.
@@ -127,7 +130,10 @@ class Cleaner:
         self._last_excess_writes = self._excess_writes(store)
         self._now_s += seconds
         self._writes_per_s = (self._last_excess_writes - before) / seconds
-        if self._pick_for_seeks(store) is not None:
+        if store.sequence != self._written_sequence:
+            self._written_s, self._written_sequence = self._now_s, store.sequence
+            self._written_first_new = self._versions.next_file_number
+        if self._pick_for_seeks(store) is not None or self._pick_for_range_deletes(store) is not None:
             return True
         return self._now_s - self._measured_s >= MEASURE_S and self.has_work(store)
 
@@ -150,6 +156,7 @@ class Cleaner:
         if step is None and self._now_s >= self._paused_until_s:
             percent = self._versions.options.table_garbage_percent
             step = cleanup.pick_for_dead_entries(self._versions.current.files(), self._dead_entries, percent)
+        step = step or self._pick_for_range_deletes(store)
         if step is FLUSH:  # ask only once for each measurement
             self._dead_entries.pop(MEMTABLES, None)
         self.hurried = self.hurried and step is not None
@@ -351,6 +358,22 @@ class Cleaner:
         # Add the writes since the last `advance` to the rate, so that a burst postpones the merge at once.
         recent_writes = self._excess_writes(store) - self._last_excess_writes
         return cleanup.pick_for_seeks(self._versions.current.files(), self._writes_per_s + recent_writes)
+
+    def _pick_for_range_deletes(self, store: WritableStore) -> Compaction | Flush | None:
+        """Return a step that removes range deletes, if the store has been quiet for PATIENCE_S."""
+        quiet_s = self._now_s - max(self._written_s, self._paused_until_s)
+        if quiet_s < cleanup.PATIENCE_S or store.sequence != self._written_sequence:
+            return None
+        if self._versions.options.table_garbage_percent == 100:  # this turns cleaning up off
+            return None
+        view = store._view
+        if view.mem.ranges() and not view.immutables:
+            return FLUSH
+        version = self._versions.current
+        oldest = min(store._snapshot_sequences(), default=store.sequence)  # an older snapshot needs what they hide
+        tables = [table.meta for level in version.levels for table in level if table.ranges() is not None]
+        droppable = [table for table in tables if table.max_sequence <= oldest]
+        return cleanup.pick_for_range_deletes(version.files(), droppable, quiet_s, self._written_first_new)
 
     @staticmethod
     def _excess_writes(store: WritableStore) -> int:

@@ -9,6 +9,8 @@ the ordinary compactions get there first. So waste is due when it has almost sto
 there is very much of it. Whether the store is being written does not matter.
 
 The tables of level 0 slow down every seek. They too are merged early when they have almost stopped growing.
+
+A range delete slows down every seek a little, even if it hides nothing. It is removed once the store is quiet.
 """
 
 import enum
@@ -32,6 +34,7 @@ __all__ = [
     "is_due_at_close",
     "pick_for_dead_entries",
     "pick_for_garbage",
+    "pick_for_range_deletes",
     "pick_for_seeks",
     "read_weight",
     "tolerated",
@@ -43,6 +46,7 @@ WASTE_BYTES_MIN = 1 << 20  # less waste is never worth a flush or a compaction
 ENTRY_BYTES = 64  # for readers an entry counts as this many bytes, even if it is stored in fewer
 LEVEL0_BYTES_MIN = 8 << 20  # a level 0 with a smaller `read_weight` costs readers too little to be worth a merge
 LEVEL0_PATIENCE = 30  # merging level 0 frees no space, so it waits for writes that are this many times slower
+QUIET_BYTES_PER_S = 256 << 10  # a step that only removes range deletes may read this much for each quiet second
 MEMTABLES = 0  # stands for the memtables where a table's number is expected
 
 REASON = "deleted, overwritten or expired"
@@ -133,6 +137,21 @@ def pick_for_dead_entries(levels: Levels, dead: Mapping[int, Waste], percent: in
             step = _step(levels, upper[0], is_own=False)
             if is_due(waste, read_weight(step.inputs), percent):
                 return step
+    return None
+
+
+def pick_for_range_deletes(
+    levels: Levels, tables: Iterable[FileMeta], quiet_s: float, first_new: int
+) -> Compaction | None:
+    """Return a step that takes the range deletes of one of `tables` towards the bottom, which drops them.
+
+    The store has not been written for `quiet_s`. A larger step needs a longer time, so that a program which deletes a
+    small range every minute does not rewrite large tables every minute. `first_new` is as in `pick_for_garbage`."""
+    for table in tables:
+        step = _step(levels, table, is_own=False)
+        is_progress = step.output_level > table.level or table.number < first_new
+        if is_progress and sum(f.size for f in step.inputs) <= quiet_s * QUIET_BYTES_PER_S:
+            return step
     return None
 
 
