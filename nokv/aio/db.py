@@ -17,9 +17,9 @@ from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.scopes import Scope
 from nokv._ext.db.inline import DEFERRED
 from nokv._ext.shared.db import SharedCore
-from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
+from nokv.aio.handles import AsyncFamily, AsyncSnapshot, PendingSnapshot, Reads, Writes
 from nokv.aio.threads import Host, threaded
-from nokv.aio.transaction import AsyncTransaction
+from nokv.aio.transaction import AsyncTransaction, PendingTransaction
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.losses import check_attempts
 from nokv.api.types import FamilyLike, Isolation
@@ -82,11 +82,18 @@ class AsyncDB(Reads, Writes):
 
     def snapshot(self) -> AsyncSnapshot:
         """Return a view of the present state that later writes do not change."""
-        return AsyncSnapshot(self._host, self._target.snapshot())
+        inner = self._host.try_begin(self._target.snapshot)
+        if inner is DEFERRED:
+            return PendingSnapshot(self._host, self._host.begin(self._target.snapshot))
+        return AsyncSnapshot(self._host, inner)
 
     def transaction(self, *, sync: bool | None = None, isolation: Isolation = None) -> AsyncTransaction:
         """Begin an optimistic, serializable transaction over all families. See `DB.transaction`."""
-        return AsyncTransaction(self._host, self._target.transaction(sync=sync, isolation=isolation))
+        begin = self._target.transaction
+        inner = self._host.try_begin(begin, sync=sync, isolation=isolation)
+        if inner is DEFERRED:
+            return PendingTransaction(self._host, self._host.begin(begin, sync=sync, isolation=isolation))
+        return AsyncTransaction(self._host, inner)
 
     async def run[T](
         self,
@@ -107,7 +114,9 @@ class AsyncDB(Reads, Writes):
         with Scope(self._target) as scope:
             try:
                 while True:
-                    inner = self._target.transaction(sync=sync, isolation=isolation)
+                    inner = self._host.try_begin(self._target.transaction, sync=sync, isolation=isolation)
+                    if inner is DEFERRED:
+                        inner = await self._host.call(self._target.transaction, sync=sync, isolation=isolation)
                     txn = AsyncTransaction(self._host, inner)
                     try:
                         with Scope(self._target, inner):

@@ -7,6 +7,7 @@ as all others do. The steps are written out in each method, because a further co
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import Future
 from contextvars import copy_context
 from itertools import chain
 from types import TracebackType
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv._ext.db.inline import DEFERRED
+from nokv.aio.beginning import PendingScan, awaiting_begun
 from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.threads import Feed, Host, threaded
 from nokv.aio.typed import DirectoryTyped
@@ -147,9 +149,31 @@ class Reads:
 
         `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values. `after` continues
         behind that key, such as the last one of a page."""
-        found = self._target.scan(
-            start, end, prefix=prefix, after=after, reverse=reverse, limit=limit, keys=keys, values=values
+        found = self._host.try_begin(
+            self._target.scan,
+            start,
+            end,
+            prefix=prefix,
+            after=after,
+            reverse=reverse,
+            limit=limit,
+            keys=keys,
+            values=values,
         )
+        if found is DEFERRED:
+            found = PendingScan(
+                self._host.begin(
+                    self._target.scan,
+                    copied(start),
+                    copied(end),
+                    prefix=copied(prefix),
+                    after=copied(after),
+                    reverse=reverse,
+                    limit=limit,
+                    keys=keys,
+                    values=values,
+                )
+            )
         return AsyncScan(self._host, found)
 
     async def count(
@@ -470,7 +494,11 @@ class AsyncSnapshot(Reads):
     def __init__(self, host: Host, inner: Snapshot) -> None:
         self._host = host
         self._target = inner
-        self.sequence = inner.sequence
+
+    @property
+    def sequence(self) -> int:
+        """The sequence of the newest write that it shows."""
+        return int(self._target.sequence)
 
     def family(self, name: str | int) -> AsyncSnapshotFamily:
         """Return a view of one family at this snapshot."""
@@ -495,6 +523,26 @@ class AsyncSnapshot(Reads):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+
+@awaiting_begun
+class PendingSnapshot(AsyncSnapshot):
+    """A snapshot that a thread is taking. Until it is awaited, `sequence`, `family` and `typed` have to block."""
+
+    def __init__(self, host: Host, begun: Future[Snapshot]) -> None:
+        self._host = host
+        self._begun = begun
+
+    @property
+    def _target(self) -> Snapshot:
+        return self._begun.result()
+
+    def scan(self, start: Buffer | None = None, end: Buffer | None = None, **options: Any) -> Any:
+        if self._begun.done():
+            return super().scan(start, end, **options)
+        start, end = copied(start), copied(end)
+        options |= {name: copied(options.get(name)) for name in ("prefix", "after")}
+        return AsyncScan(self._host, PendingScan(self._host.submit(lambda: self._target.scan(start, end, **options))))
 
 
 async def on_thread[T](handle: Writes, function: Callable[[Any], T]) -> T:

@@ -91,6 +91,16 @@ class Host(InlineCalls):
             self._keep_ahead(future)
         return future
 
+    def begin[**P, T](
+        self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        """Begin a scan, a snapshot or a transaction on a thread. Later calls wait for it, as for a cancelled write."""
+        future = self.submit(function, *args, **kwargs)
+        self._keep_ahead(future)
+        self.cancelled_writes[future] = None
+        future.add_done_callback(lambda ended: self.cancelled_writes.pop(ended, None))
+        return future
+
     def _has_priority(self) -> bool:
         """Return True inside a call of `run` that has priority."""
         return self.database is not None and current_rank(self.database) != 0

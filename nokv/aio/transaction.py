@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 
 from nokv._ext.base.scopes import Outside, Scope
 from nokv._ext.db.inline import DEFERRED
+from nokv.aio.beginning import awaiting_begun
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
 from nokv.aio.transaction_calls import TransactionCalls
@@ -318,3 +320,17 @@ class AsyncTransaction:
             await self._host.call(self._calls.locked, self._inner.rollback)
         elif self._host.must_pause:
             await self._host.pause()
+
+
+@awaiting_begun
+class PendingTransaction(AsyncTransaction):
+    """A transaction that a thread is beginning. Until it is entered or a call is awaited, its plain methods block."""
+
+    def __init__(self, host: Host, begun: Future[Transaction]) -> None:
+        self._host = host
+        self._begun = begun
+        self._calls = TransactionCalls(host)
+
+    @property
+    def _inner(self) -> Transaction:  # type: ignore[override]
+        return self._begun.result()

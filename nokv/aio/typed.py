@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from nokv._ext.db.inline import DEFERRED
+from nokv.aio.beginning import PendingScan
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
 from nokv.aio.transaction_calls import TransactionCalls
@@ -79,10 +80,17 @@ class DirectoryTyped[K, V](AsyncTyped[K, V]):
 
     def _checked_scan(self, wanted: Range, options: Mapping[str, Any]) -> tuple[Any, None]:
         """Check the time zones in the call that fetches the first items, which may save a thread switch."""
-        check = self._zone_check(self._blocking.raw, wanted, options)
-        if check is None:
+        if self._zones is None:
             return wanted.scan(self.raw, options), None
-        return AsyncScan(self._host, _CheckedScan(wanted.scan(self._blocking.raw, options), check)), None
+        source = self._host.try_begin(self._begin_checked, wanted, options)
+        if source is DEFERRED:
+            source = PendingScan(self._host.begin(self._begin_checked, wanted, options))
+        return AsyncScan(self._host, source), None
+
+    def _begin_checked(self, wanted: Range, options: Mapping[str, Any]) -> Scan[Any] | _CheckedScan:
+        check = self._zone_check(self._blocking.raw, wanted, options)
+        scan: Scan[Any] = wanted.scan(self._blocking.raw, options)
+        return scan if check is None else _CheckedScan(scan, check)
 
     def _within_batch(self, batch: Any) -> TransactionTyped[K, V]:
         blocking = self._blocking.within(batch)

@@ -343,7 +343,8 @@ def threaded(declared: Method) -> list[str]:
     method = _implemented("nokv:DB", declared.name)
     function = f"self._target.{method.name}"
     if declared.is_scan:
-        body = [f"found = {function}({_arguments(method.whole)})"]
+        body = [f"found = self._host.try_begin({function}, {_arguments(method.whole)})", "if found is DEFERRED:"]
+        body.append(f"    found = PendingScan(self._host.begin({function}, {_arguments(method.whole, _copied)}))")
         body.append("return AsyncScan(self._host, found)")
     else:
         run = "read" if method.name in READS else "write"

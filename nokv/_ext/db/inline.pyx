@@ -18,7 +18,6 @@ from libc.stdint cimport int64_t
 from nokv._ext.base.batch cimport WriteBatch
 from nokv._ext.base.budget cimport ENTRY_COST, set_budget
 from nokv._ext.db.apply cimport WritableStore
-from nokv._ext.sst.residency cimport allow_waits
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 from nokv._ext.base.budget import WouldWait
@@ -34,6 +33,7 @@ cdef enum:
     BUDGET_BYTES = 256 << 10
     WRITE_BYTES_MAX = 64 << 10      # a larger write is deferred; each operation counts as ENTRY_COST more
     KEYS_MAX = 256                  # a read of more keys is deferred
+    CATCH_UPS_MAX = 4               # other processes may write as fast as `try_begin` catches up
 
 cdef object deferred = object()
 DEFERRED = deferred
@@ -76,6 +76,18 @@ cdef class InlineCalls:
     def try_call(self, function, /, *arguments, **options):
         """Return the result of a function that writes nothing to the store."""
         return attempt(self, function, arguments, options)
+
+    def try_begin(self, function, /, *arguments, **options):
+        """Return the scan, snapshot or transaction that a function begins, unless a shared directory has to wait for its helper.
+
+        These show the state at the time of their call, so the event loop does all other work of catching up itself."""
+        if not self.is_shared or self.store is None:
+            return PyObject_Call(function, arguments, options)
+        for _ in range(CATCH_UPS_MAX):
+            found = call_within_limits(function, arguments, options)
+            if found is not deferred or not self.store._catch_up_alone():
+                return found
+        return deferred
 
     def try_get(self, target, key, default):
         return attempt(self, target.get, (key, default), None)
@@ -217,23 +229,27 @@ cdef object attempt(InlineCalls calls, function, tuple arguments, dict options):
     if calls.store is None or calls.preceding or calls.owes_pause:
         calls.owes_pause = False
         return deferred
-    cdef bint was_collecting = PyGC_Disable()   # a finalizer that uses a database must not meet the limits
-    cdef bint could_wait = allow_waits(False)
-    cdef int64_t budget = set_budget(BUDGET_BYTES)
     try:
-        result = function(*arguments) if not options else PyObject_Call(function, arguments, options)
-    except (WouldWait, NotInMemory):
-        return deferred
+        result = call_within_limits(function, arguments, options)
     except BaseException:
         calls.owes_pause = nokv_monotonic_ns() > calls.slice_end_ns
         raise
+    if result is not deferred:
+        calls.must_pause = nokv_monotonic_ns() > calls.slice_end_ns
+    return result
+
+
+cdef inline object call_within_limits(function, tuple arguments, dict options):
+    cdef bint was_collecting = PyGC_Disable()   # NoKV's own finalizers would count as a part of the call
+    cdef int64_t budget = set_budget(BUDGET_BYTES)
+    try:
+        return function(*arguments) if not options else PyObject_Call(function, arguments, options)
+    except (WouldWait, NotInMemory):
+        return deferred
     finally:
         set_budget(budget)
-        allow_waits(could_wait)
         if was_collecting:
             PyGC_Enable()
-    calls.must_pause = nokv_monotonic_ns() > calls.slice_end_ns
-    return result
 
 
 cdef object attempt_write(InlineCalls calls, function, tuple arguments, dict options, sync):

@@ -6,13 +6,15 @@ that have the same cover, and searches again only when it leaves that interval.
 
 A range may hide millions of entries. The cursor steps over HIDDEN_MAX of them, and then makes the older children of the inner
 cursor jump to the end of the interval. A child that also has newer entries cannot jump. What was stepped over there is noted
-for the next reader (base/skipcache.pyx).
+for the next reader (base/skipcache.pyx). An inline call (base/budget.pyx) gives up after INLINE_HIDDEN_MAX entries, as it does
+for a page that is not in memory.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy, memset
 
+from nokv._ext.base.budget cimport is_inline
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
     TRAILER_SIZE,
@@ -27,6 +29,10 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.base.skipcache cimport LOOKUP_STEPS, Passage, pass_end, pass_free, pass_over
 from nokv._ext.base.merge cimport cursor_skip
 from nokv._ext.base.ranges cimport RangeList, RangeSource, fragment_newest, ranges_find, ranges_release, ranges_retain
+from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
+
+cdef enum:
+    INLINE_HIDDEN_MAX = 1024    # the entries that one chunk of an inline scan steps over
 
 cdef Py_ssize_t HIDDEN_MAX = 4  # the cursor steps over this many hidden entries before it seeks past the range
 _KNOBS = {"HIDDEN_MAX": <size_t>&HIDDEN_MAX}
@@ -141,6 +147,7 @@ cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     cdef Cursor* inner = rc.inner
     cdef size_t size
     cdef uint64_t passed = 0
+    cdef bint gives_up = False
     while inner.valid:
         size = inner.key.size - TRAILER_SIZE
         # Find the cover again if the key has left the interval, at either end.
@@ -156,8 +163,12 @@ cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
         passed += 1
         if rc.hidden_steps == HIDDEN_MAX and try_jump(rc, backward):
             continue
-        if passed % LOOKUP_STEPS == 0 and rc.reader != NULL and try_cached_jump(rc, backward):
-            continue
+        if passed % LOOKUP_STEPS == 0 and rc.reader != NULL:
+            gives_up = rc.reader.passed + passed > INLINE_HIDDEN_MAX and is_inline()
+            if gives_up:
+                break
+            if try_cached_jump(rc, backward):
+                continue
         if backward:
             inner.ops.prev(inner)
         else:
@@ -165,8 +176,8 @@ cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     if passed and rc.reader != NULL:
         pass_end(&rc.passage)
         rc.reader.passed += passed
-    rc.base.valid = inner.valid
-    rc.base.status = inner.status
+    rc.base.valid = inner.valid and not gives_up
+    rc.base.status = CURSOR_NOT_IN_MEMORY if gives_up else inner.status
     rc.base.key = inner.key
     rc.base.value = inner.value
 

@@ -520,7 +520,7 @@ cdef class Scan:
         cdef bytes passed = None        # the last key of the previous chunk, in an inline call
         self.is_inline = is_inline()
         if self.is_inline:
-            if not is_ready_for_inline(self.core, self.view) or (self.walker != NULL and not self.walker.kept):
+            if not is_ready_for_inline(self.core, self.view):
                 raise WouldWait
             spend(want * ENTRY_COST)
             if self.walker != NULL:
@@ -783,13 +783,13 @@ cdef class Scan:
 cdef bint is_ready_for_inline(Store core, View view) except -1:
     """Return False if a scan of this view may do work that no budget limits.
 
-    It sorts the new keys of a memtable, or waits for a thread that does. It passes any number of entries that a range delete hides.
-    And if it is the last user of an old view, its end frees memtables and files."""
+    It sorts the new keys of a memtable, or waits for a thread that does. And if it is the last user of an old view, its end frees
+    memtables and files."""
     cdef MemTable mem
-    if view is not core._view or view.version.range_source_count:
+    if view is not core._view:
         return False
     for mem in (view.mem, *view.immutables):
-        if mem.t.settling or mem.t.pending_count > SORT_WITH_GIL_MAX or mem.t.piece_count:
+        if mem.t.settling or mem.t.pending_count > SORT_WITH_GIL_MAX:
             return False
     return True
 

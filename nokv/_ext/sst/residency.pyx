@@ -33,6 +33,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc
 from posix.uio cimport iovec
 
+from nokv._ext.base.budget cimport is_inline
 from nokv._ext.base.cursor cimport CURSOR_OK
 from nokv._ext.sst.blockcache cimport Residency, nokv_assert_gil
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
@@ -152,7 +153,7 @@ def without_waiting(function, /, *arguments):
 
 
 cdef bint may_wait() noexcept nogil:
-    return not nokv_must_not_wait
+    return not nokv_must_not_wait and not is_inline()
 
 
 cdef bint allow_waits(bint allowed) noexcept nogil:
@@ -293,7 +294,7 @@ cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) n
     cdef uint64_t before = -ahead if ahead < 0 else 0
     cdef uint64_t after = ahead if ahead > 0 else 0
     cdef Extent extent = Extent(t, offset, size)
-    if nokv_must_not_wait:
+    if not may_wait():
         return CURSOR_NOT_IN_MEMORY
     # The pages around these are probably in memory too. Touching whole pieces saves their waits.
     if is_warm(t):

@@ -226,21 +226,39 @@ class SharedDB(SharedCore, DB):
     def _catch_up(self) -> Tail:
         """Return an up-to-date tail. The compiled code calls this when the log has moved to another segment or the
         manifest has changed."""
+        has_flushed = False
+        while (tail := self._advance_tail(has_flushed=has_flushed)) is None:
+            # The mutex is free meanwhile, because an event loop may need it.
+            with contextlib.suppress(NoKVError):  # then the record is copied from the log after all
+                self._ask("flush")
+            has_flushed = True
+        return tail
+
+    def _catch_up_alone(self) -> bool:
+        """Catch up, unless that means waiting for another process. Return True if it has been done."""
+        self._check_open()
+        page = self._page
+        is_joined = page is not None and page.descriptor.fileno() >= 0
+        if not is_joined or self._advance_tail(has_flushed=False) is None:
+            return False
+        self._see_families()
+        return True
+
+    def _advance_tail(self, *, has_flushed: bool) -> Tail | None:
+        """Make reads use an up-to-date tail, and return it. Return None if a very large record should be flushed."""
         member, page = self._membership()
         with self._mutex, typed_os_errors(self.path, "read"):
             self._check_open()
             member.folder.check_page()
-            tail = self._tails.newest(self._tail, page, self._flush_for_reading)
+            tail = self._tails.newest(self._tail, page, has_flushed=has_flushed)
+            if tail is None:
+                return None
             if not member.has_thread and tail.versions.current.stored_bytes() >= WATCHED_BYTES:
                 member.watch()
             self._set_tail(tail)
             self._tails.spill(tail)
             self._caught_up_at = time.monotonic()
             return tail
-
-    def _flush_for_reading(self) -> None:
-        with contextlib.suppress(NoKVError):  # then the record is copied from the log after all
-            self._ask("flush")
 
     def _read_families(self) -> None:
         """Reload the families. The compiled code calls this after any process has created or dropped one."""

@@ -159,12 +159,13 @@ class Tails:
         self._seen = 0  # the control page's MANIFEST when the manifest was last read
         self.live: weakref.WeakSet[Tail] = weakref.WeakSet()
 
-    def newest(self, tail: Tail | None, page: ControlPage, flush: Callable[[], None]) -> Tail:
-        """Return `tail` or a new one, with every write that has returned. `flush` is called for a very large record."""
+    def newest(self, tail: Tail | None, page: ControlPage, *, has_flushed: bool) -> Tail | None:
+        """Return `tail` or a new one, with every write that has returned.
+
+        Return None if the caller should first have a very large record flushed, unless it `has_flushed` already."""
         # The maintainer flushes and frees segments at any time, without regard to readers. So this reads
         # optimistically, and starts again from the newer manifest if a part of the log has gone.
         failures = 0  # consecutive errors during which the manifest has not changed
-        has_flushed = False
         for _ in range(ATTEMPTS_MAX):
             # 1. Keep the tail if its tables still have the data of the manifest, and otherwise begin a new one.
             target, manifest = page[Word.SEQUENCE], page[Word.MANIFEST]
@@ -179,13 +180,10 @@ class Tails:
             try:
                 if not tail.reach(target) and tail.oversized:
                     if not has_flushed:
-                        has_flushed = True
-                        flush()
-                        if tail.may_skip:  # it is new, and step 3 has not confirmed it
-                            tail = None
-                        continue
-                    tail.record_bytes_max = 0  # a flush has been tried already, so lift the limit
+                        return None
+                    bytes_max, tail.record_bytes_max = tail.record_bytes_max, 0  # a flush has been tried already
                     tail.reach(target)
+                    tail.record_bytes_max = bytes_max
                 if tail.sequence < target:
                     raise Corruption(
                         "the log ends too early", path=self._setup.path, expected=target, found=tail.sequence

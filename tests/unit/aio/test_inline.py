@@ -191,11 +191,32 @@ async def test_a_scan_passes_many_deleted_keys_on_a_thread(db, threaded, how, re
     deleted = [b"025 %d" % number for number in range(10_000)]
     await db.put_many(dict.fromkeys(deleted, b""))
     await db.count()  # sorts the memtable
-    await (db.delete_many(deleted) if how == "keys" else db.delete_range(prefix=b"025 "))
+    async with db.write_batch() as batch:
+        for key in deleted:  # A scan would jump over one large range.
+            batch.delete(key) if how == "keys" else batch.delete_range(key, key + b"\0")
     await db.get(b"")
     threaded.clear()
     assert await rows_of(db.scan(reverse=reverse)) == sorted(ROWS.items(), reverse=reverse)
     assert threaded
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("how", ["range", "clear", "drop"])
+async def test_scans_pass_range_deletes_without_a_thread(db, threaded, how, reverse):
+    family = await db.family("f")
+    await family.put(b"k", b"v")
+    await db.delete_range(b"010", b"020")
+    await {
+        "range": lambda: family.delete_range(prefix=b"k"),
+        "clear": family.clear,
+        "drop": lambda: db.drop_family("f"),
+    }[how]()
+    expected = sorted(((key, ROWS[key]) for key in ROWS if not key.startswith(b"01")), reverse=reverse)
+    assert await db.count() == len(expected)  # A shared directory reads the manifest of the drop.
+    threaded.clear()
+    assert await rows_of(db.scan(reverse=reverse)) == expected
+    assert await db.run(lambda txn: rows_of(txn.scan(limit=20, reverse=reverse))) == expected[:20]
+    assert "_fetch_chunk" not in threaded
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -227,7 +248,9 @@ async def test_a_thread_continues_a_scan_exactly_where_the_loop_gave_up(tmp_path
                     outcomes[began_inline, "_fetch_chunk" in threaded] += 1
                 removed = random.sample(keys, 200)
                 await family.delete_many(removed)
-                model = {key: model[key] for key in model.keys() - removed}
+                start, end = sorted(random.sample(keys[:300], 2))
+                await family.delete_range(start, end)
+                model = {key: model[key] for key in model.keys() - removed if not start <= key < end}
                 await db.flush()
     assert outcomes[True, True] and outcomes[True, False] and outcomes[False, True]
 
