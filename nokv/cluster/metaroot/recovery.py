@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from nokv.cluster.metaroot.checkpoints import CheckpointFiles
 from nokv.cluster.metaroot.directory import INITIAL_INDEX, INITIAL_TERM, ROOT_GROUP_ID, advance, restore
 from nokv.cluster.metaroot.events import (
+    Allocator,
+    AllocatorFenced,
     ClusterNamed,
     RegionBootstrapped,
     RootEvent,
@@ -52,8 +54,10 @@ __all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
 
 IDS_AHEAD = 1 << 20
 """How far a recovery raises the fence of the ids."""
-TIMESTAMPS_AHEAD = compose(60_000)
-"""One minute. A coordinator with a correct clock never issues timestamps further ahead than this."""
+TIMESTAMPS_AHEAD = compose(2_400)
+"""A coordinator's window. Its successor waits this long for the fence, so the cluster's time does not jump ahead."""
+LEAD_MAX = compose(60_000)
+"""A recovery raises the fence by at most this beyond the clock and the known fence, whichever clock was wrong."""
 REJOINS_AHEAD = 16
 """How often a member may have rejoined in the events that are lost."""
 GENERATIONS_BEGIN_MS = 1_577_836_800_000
@@ -173,7 +177,7 @@ def recover(workdir: str, files: Files, *, address: str = "", directory: str, ti
         others = {other: root.address for other, root in state.roots.items() if root.address}
         events += [RootLeft(other) for other in others if other != node_id and others[other] == address]
         events += _members(RootPeer(node_id, peer_id, address, directory), others, generation)
-        events.append(_fences(state.id_fence, state.tso_fence, time_ms))
+        events.append(_fences(state.id_fence, _lost_fence(machine, time_ms), time_ms))
         _start_new_log(
             workdir, files, raftlog, machine, events, MemberRecord(directory, peer_id), term, last + 1, time_ms
         )
@@ -233,7 +237,7 @@ def rebuild(
         ids = [report.store.store_id for report in reports] + [region.region_id for region in surveyed.regions]
         ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
         newest = max((report.newest_timestamp for report in reports), default=0)
-        events.append(_fences(max(ids, default=0), newest, time_ms))
+        events.append(_fences(max(ids, default=0), newest + TIMESTAMPS_AHEAD, time_ms))
         member = MemberRecord(directory, own.peer_id)
         _start_new_log(workdir, files, raftlog, machine, events, member, INITIAL_TERM, INITIAL_INDEX + 1, time_ms)
         return machine
@@ -263,9 +267,21 @@ def _members(own: RootPeer, others: Mapping[int, str], generation: int) -> list[
     return [RootJoined(root) for root in (own, *invited)]
 
 
+def _lost_fence(machine: RootMachine, time_ms: int) -> int:
+    """Return the fence that the lost events may have reached, even in a cluster whose time is ahead of the clock.
+
+    The cluster's time has advanced by no more than the time since the last fence that the log knows."""
+    known = machine.state.tso_fence
+    reached = known + TIMESTAMPS_AHEAD
+    for record in machine.records:
+        if isinstance(record.event, AllocatorFenced) and record.event.allocator is Allocator.TSO and record.time_ms:
+            reached = record.event.fence + compose(time_ms - record.time_ms)
+    return min(max(reached, known + 1), max(known, compose(time_ms)) + LEAD_MAX)
+
+
 def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:
     """Return the event that raises both fences above anything that the lost events could have allowed."""
-    return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, compose(time_ms)) + TIMESTAMPS_AHEAD)
+    return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, compose(time_ms) + TIMESTAMPS_AHEAD))
 
 
 def _start_new_log(

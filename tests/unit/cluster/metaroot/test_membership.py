@@ -28,7 +28,7 @@ from nokv.cluster.metaroot.events import (
     StoreJoined,
     StoreStarted,
 )
-from nokv.cluster.metaroot.recovery import IDS_AHEAD, StoreReport, rebuild, recover, survey
+from nokv.cluster.metaroot.recovery import IDS_AHEAD, TIMESTAMPS_AHEAD, StoreReport, rebuild, recover, survey
 from nokv.cluster.metaroot.server import RootConfig, RootServer, ServerPorts
 from nokv.cluster.metaroot.state import Incarnation, fold
 from nokv.cluster.multiraft.membership.decide import Floor, LocalMember, Report, Verdict, judge, next_peer_id, node_of
@@ -492,6 +492,7 @@ async def test_one_that_is_left_becomes_the_only_member(tmp_path: Path) -> None:
         assert (state.cluster_id, state.stores) == (before.cluster_id, before.stores)
         assert state.lease is None and state.sealed is not None and state.sealed.era == 1
         assert state.id_fence >= before.id_fence + IDS_AHEAD and state.tso_fence > before.tso_fence
+        assert state.tso_fence <= max(before.tso_fence, 1_000_000 << 18) + 2 * TIMESTAMPS_AHEAD  # no jump in time
         await alone.append([LeaseGranted("d", "d:1", 2, 1_000)])
         await alone.append([HandoffConfirmed("d", 2, state.id_fence, state.tso_fence), HandoffClosed("d", 2)])
         shutil.rmtree(tmp_path / "root-2")
