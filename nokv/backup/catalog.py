@@ -12,17 +12,19 @@ refuses, and the user has to name the backup to restore.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import heapq
 import os
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Any, NamedTuple
 
-from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain, read_tip
-from nokv.backup.history import Histories, History, by_history
+from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, last_changes, read_chain, read_tip
+from nokv.backup.history import Histories, History, by_history, separated
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored, list_backups
@@ -33,6 +35,7 @@ from nokv.errors import Corruption, NotFound, UsageError
 __all__ = [
     "ABANDONED",
     "COMMITTED",
+    "DISMISSED",
     "FOLLOWED",
     "MARKERS",
     "PRUNED",
@@ -61,6 +64,8 @@ PRUNED = "PRUNED"  # the backup is removed, but its files stay as long as other 
 MARKERS = frozenset({STARTED, COMMITTED, RUNNING, ABANDONED, PRUNED})
 FOLLOWED = "FOLLOWED-"  # a chain follows this backup. The name ends with the seconds that its follower keeps, or 0
 _FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
+DISMISSED = "DISMISSED-"  # its history is kept only as the past of others. The name ends with its position then
+_DISMISSED = re.compile(rf"{DISMISSED}([0-9]{{1,20}})", re.ASCII)
 # An id is a time, a hyphen, the hexadecimal digits of the source's tag, and random ones.
 _TAG_DIGITS = 4
 _RANDOM_DIGITS = 4
@@ -121,6 +126,11 @@ class Catalog:
         """Return those of the backups that are the bases of a follower."""
         return [backup for backup in backups if self.keep_s(backup.id) is not None]
 
+    def dismissed_position(self, backups: Iterable[Backup]) -> int:
+        """Return the position up to which the user has given up the history of these backups, or -1."""
+        matches = (_DISMISSED.fullmatch(name) for backup in backups for name in self.folders.get(backup.id, ()))
+        return max((int(match[1]) for match in matches if match), default=-1)
+
     def chain(self, backup: Backup) -> list[Backup]:
         """Return the backups that wrote the runs of this one, oldest first."""
         ancestors = [self.known[_folder_of(link.path)] for link in backup.links]
@@ -166,7 +176,7 @@ def _folder_of(path: str) -> str:
 
 
 def is_marker(name: str) -> bool:
-    return name in MARKERS or bool(_FOLLOWED.fullmatch(name))
+    return name in MARKERS or bool(_FOLLOWED.fullmatch(name) or _DISMISSED.fullmatch(name))
 
 
 def source_tag(name: str) -> str:
@@ -226,19 +236,48 @@ def _interleaved(sources: Iterable[list[Backup]]) -> list[Backup]:
 
 def read_histories(storage: Storage, catalog: Catalog, backups: list[Backup]) -> Histories:
     """Return the histories of these backups of one source, which are given oldest first."""
-    return Histories(
-        [
-            History(group, read_tip(storage, group[-1], catalog.followed(group)[-CHAINS_WATCHED:]))
-            for group in by_history(backups)
-        ]
-    )
+    chain_of = cache(partial(read_chain, storage))
+    return _with_tips(storage, catalog, _group(storage, catalog, backups, chain_of), chain_of)
+
+
+def _watched(catalog: Catalog, backups: list[Backup], chain_of: Callable[[Backup], Chain]) -> list[Chain]:
+    return [replace(chain_of(base), base=base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]
+
+
+def _group(
+    storage: Storage, catalog: Catalog, backups: list[Backup], chain_of: Callable[[Backup], Chain]
+) -> list[list[Backup]]:
+    """Group the backups of one source by their history, and tell apart the copies that have continued the same one."""
+    result: list[Backup] = []
+    for group in by_history(backups):
+        later = {}
+        chains = _watched(catalog, group, chain_of) if len(group) > 1 and group[-1].source == "directory" else []
+        # A chain that its own follower has replaced by a new base cannot have parted from that.
+        if any(chain.base is not group[-1] and chain.ending is not Ending.CONTINUED for chain in chains):
+            for chain in chains:
+                with contextlib.suppress(Corruption, Archived):  # A restore that needs the object reports that.
+                    later[chain.base.id] = last_changes(storage, chain).stretches if chain.links else ()
+        result += separated(group, later)
+    places = {backup.id: place for place, backup in enumerate(backups)}
+    return by_history(sorted(result, key=lambda backup: places[backup.id]))
+
+
+def _with_tips(
+    storage: Storage, catalog: Catalog, groups: list[list[Backup]], chain_of: Callable[[Backup], Chain]
+) -> Histories:
+    def history(group: list[Backup]) -> History:
+        tip = read_tip(storage, group[-1], _watched(catalog, group, chain_of))
+        return History(group, tip, catalog.dismissed_position(group))
+
+    return Histories([history(group) for group in groups])
 
 
 def describe(history: History) -> str:
     """Return the words by which a user can tell a history from the others."""
     lineage = history.lineage
     begun = f", begun by a {lineage.forks[-1].reason}" if lineage.forks else ""
-    written = "a damaged end" if history.tip.is_damaged else f"last write by {format_time(history.tip.written_ms)}"
+    written = f"last write by {format_time(history.tip.dated_ms)}" if history.tip.dated_ms else "last write unknown"
+    written = "a damaged end" if history.tip.is_damaged else written
     return f"history {history.id} ({lineage.location}{begun}, {written})"
 
 
@@ -277,15 +316,17 @@ def freshness(place: Repository) -> Freshness:
     catalog = read_catalog(storage)
     result = Freshness({}, {}, {})
     for name, backups in catalog.sources().items():
-        if len(by_history(backups)) > 1:  # The backups of a stale machine must not hide that the others are old.
-            histories = read_histories(storage, catalog, backups)
+        chain_of = cache(partial(read_chain, storage))
+        groups = _group(storage, catalog, backups, chain_of)
+        if len(groups) > 1:  # The backups of a stale machine must not hide that the others are old.
+            histories = _with_tips(storage, catalog, groups, chain_of)
             *rivals, current = histories.current()
             if rivals:
                 result.rivals[name] = f"{' and '.join(map(describe, [*rivals, current]))} have all gone on"
             latest = [one for one, ends_ms in histories.line(current) if ends_ms is None]
             backups = sorted((backup for one in latest for backup in one.backups), key=lambda backup: backup.id)
         result.newest_ms[name] = backups[-1].data_ms
-        if chains := [read_chain(storage, base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]:
+        if chains := _watched(catalog, backups, chain_of):
             # An older chain counts only while it is open, as that of a second follower is.
             open_chains = [chain for chain in chains if chain.ending is None]
             furthest = max([chains[-1], *open_chains], key=lambda chain: chain.until)

@@ -1,9 +1,9 @@
 """The objects of changes that follow a base: their names, their bytes, and the times that they can restore.
 
-A *chain* belongs to one base and has one writer, which stores its objects in order. The names alone say which times
-the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All times
-are cluster timestamps (nokv/cluster/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has
-the format.
+A *chain* belongs to one base and has one writer at a time, which stores its objects in order. The names alone say which
+times the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All
+times are cluster timestamps (nokv/cluster/timestamps.py), also for a directory.
+docs/internals/formats/backup_changes.md has the format.
 
 A *base* is an ordinary backup. The writer is a *follower*, a process that reads the later changes of the same source.
 """
@@ -15,22 +15,24 @@ import json
 import re
 import struct
 from collections import deque
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.backup.background import in_parallel
-from nokv.backup.history import Tip
+from nokv.backup.history import Tip, tip_of
 from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, UNFINISHED_SUFFIX, Archived, Storage
 from nokv.cluster.timestamps import compose, physical_ms
+from nokv.engine.directory.ancestry import Stretch, decode_stretches, encode_stretch
 from nokv.errors import Corruption
 
 __all__ = [
     "BATCH_HEADER",
     "END",
     "HEARTBEAT_S",
+    "RESUMED",
     "SILENCE_S_MAX",
     "Chain",
     "Changes",
@@ -43,6 +45,7 @@ __all__ = [
     "download_changes",
     "encode_changes",
     "end_of_ms",
+    "last_changes",
     "newest_chain",
     "read_chain",
     "read_tip",
@@ -54,7 +57,7 @@ HEARTBEAT_S = 720.0
 SILENCE_S_MAX = 900.0
 """A follower that has stored nothing for this long has stalled or died."""
 
-VERSION = 1
+VERSION = 2  # an object without stretches has version 1
 BODY_BYTES_MAX = (2 << 30) + (64 << 20)  # the largest write batch, and what was collected before it
 _MAGIC = b"NoKVCHG\0"
 _PREFIX = struct.Struct("<8sI")  # magic, checksum of the rest
@@ -62,7 +65,10 @@ _HEADER = struct.Struct("<BQQQH")  # version, the positions before and after, si
 _ENTRY = struct.Struct("<BQI")  # kind, timestamp, size
 BATCH_HEADER = struct.Struct("<QI")  # the first sequence of a write batch, and the number of its operations
 END = "END"  # an empty file that follows the last object of a chain, so that its loss can be noticed
-_FAMILIES, _BATCH = 1, 2  # the kinds of entries
+RESUMED = "RESUMED"  # a follower's claim to go on with a chain
+# The name of a claim, and of the END that its follower writes: the number of its first object, and random digits.
+_RESUMED = re.compile(rf"({RESUMED}|{END})-([0-9]{{8}})-[0-9a-f]{{16}}", re.ASCII)
+_FAMILIES, _BATCH, _STRETCHES = 1, 2, 3  # the kinds of entries
 # The name of an object, as `Link.path` writes it: its number, `since`, `until`, and the ending of a last object.
 _NAME = re.compile(r"([0-9]{8})-([0-9]{19})-([0-9]{19})(?:-([a-z]{1,20}))?", re.ASCII)
 
@@ -96,6 +102,7 @@ class Changes(NamedTuple):
     before: int
     after: int
     entries: list[Entry]
+    stretches: tuple[Stretch, ...] = ()  # the last ones of a directory, up to `after`
 
 
 class Link(NamedTuple):
@@ -139,7 +146,7 @@ def why_blurred(*, is_cluster: bool) -> str:
     """Return the reason for a gap within a chain."""
     if is_cluster:
         return "the cluster took writes while no coordinator answered, so their times are unknown"
-    return "the follower was too far behind to tell the times of the writes"
+    return "the follower was too far behind or not running, so the times of the writes are unknown"
 
 
 def end_of_ms(ms: int) -> int:
@@ -153,7 +160,8 @@ class Chain:
 
     base: Backup
     links: list[Link]
-    has_end: bool = False  # the file END is there
+    has_end: bool = False  # its last writer has stored END
+    claims: dict[str, int] = field(default_factory=dict)  # the names of the claims, with their first objects' numbers
 
     @property
     def since(self) -> int:
@@ -172,7 +180,8 @@ class Chain:
     @property
     def first_missing(self) -> int | None:
         """The number of the first object that is known to be missing. Object 1 is stored before the base commits."""
-        is_cut_off = not self.links or (self.has_end and self.ending is None)
+        has_no_last = self.ending is None or len(self.links) < max(self.claims.values(), default=0)
+        is_cut_off = not self.links or (self.has_end and has_no_last)
         holes = (number for number, link in enumerate(self.links, 1) if link.number != number)
         return next(holes, len(self.links) + 1 if is_cut_off else None)
 
@@ -211,20 +220,26 @@ def read_chain(storage: Storage, base: Backup) -> Chain:
     again = _list_chain(storage, base)
     if chain.has_end or not chain.links:
         return again
-    return Chain(base, [link for link in again.links if link.number <= chain.links[-1].number])
+    return replace(chain, links=[link for link in again.links if link.number <= chain.links[-1].number])
 
 
 def _list_chain(storage: Storage, base: Backup) -> Chain:
-    chain = Chain(base, [])
+    chain, ended_writers = Chain(base, []), set()  # Each writer is known by the number of its first object.
     for stored in storage.list(f"{CHANGES}/{base.id}"):
         _, _, name = stored.path.rpartition("/")
         if name == END:
-            chain.has_end = True
+            ended_writers.add(1)
+        if match := _RESUMED.fullmatch(name):
+            if match[1] == END:
+                ended_writers.add(int(match[2]))
+            else:
+                chain.claims[name] = int(match[2])
         if match := _NAME.fullmatch(name):
             number, since, until, reason = match.groups()
             # A later release may know further reasons.
             ending = None if reason is None else Ending.__members__.get(reason.upper(), Ending.FAILED)
             chain.links.append(Link(int(number), int(since), int(until), ending, stored.size))
+    chain.has_end = max(chain.claims.values(), default=1) in ended_writers
     chain.links.sort(key=lambda link: link.number)
     return chain
 
@@ -236,7 +251,7 @@ def download_changes(storage: Storage, base: Backup, link: Link) -> bytes:
         raise Corruption("an object of changes is missing", path=f"{storage.name}/{link.path(base.id)}") from None
 
 
-def _last_changes(storage: Storage, chain: Chain) -> Changes:
+def last_changes(storage: Storage, chain: Chain) -> Changes:
     path = chain.links[-1].path(chain.base.id)
     return decode_changes(download_changes(storage, chain.base, chain.links[-1]), path, f"{storage.name}/{path}")
 
@@ -249,7 +264,7 @@ def newest_chain(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> C
     def reach(chain: Chain) -> tuple[int, int]:
         # After a power cut, other writes may have led to the same position. The era rises if the clock went back too.
         base = chain.base
-        position = _last_changes(storage, chain).after if chain.links else base.timestamp or base.sequence
+        position = last_changes(storage, chain).after if chain.links else base.timestamp or base.sequence
         return position, base.history.era if base.history else 0
 
     best = next((chain for chain in chains if chain.base.id == newest.id), Chain(newest, []))
@@ -261,26 +276,29 @@ def newest_chain(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> C
     return best
 
 
-def read_tip(storage: Storage, newest: Backup, bases: Sequence[Backup]) -> Tip:
-    """Return the newest state of a history, given its newest backup and the bases whose chains may reach further."""
-
-    def tip_of(base: Backup) -> Tip:
-        return Tip(base.position, base.history.written_ms if base.history else base.data_ms, base.data_ms, base.digest)
-
+def read_tip(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> Tip:
+    """Return the newest state of a history, given its newest backup and the chains that may reach further."""
+    is_open = bool(chains) and chains[-1].ending is None
     try:
-        chain = newest_chain(storage, newest, [read_chain(storage, base) for base in bases])
-        tip = tip_of(chain.base)._replace(seen_ms=physical_ms(chain.until))
+        chain = newest_chain(storage, newest, chains)
+        tip = tip_of(chain.base)._replace(seen_ms=physical_ms(chain.until), is_open=is_open)
         if not chain.links:
-            return tip._replace(is_damaged=chain.base in bases)
-        changes = _last_changes(storage, chain)
+            return tip._replace(is_damaged=chain in chains)
+        changes = last_changes(storage, chain)
     except Corruption, Archived:
-        return tip_of(newest)._replace(is_damaged=True)
+        return tip_of(newest)._replace(is_damaged=True, is_open=is_open)
 
     # The first entry has the time of the chain's last write. Release 0.9.0 has left it out.
     written = changes.entries[0].timestamp if chain.base.history and changes.entries else chain.until
     if not written:
         return tip
-    return Tip(written if chain.base.source == "cluster" else changes.after, physical_ms(written), tip.seen_ms)
+    position = written if chain.base.source == "cluster" else changes.after
+    tip = tip._replace(position=position, digest="", stretches=changes.stretches or tip.stretches)
+    # A directory's write has the time at which it was read, but its stretch may know better.
+    written_ms = physical_ms(written)
+    if tip.stretch is not None and tip.stretch.written_ms:
+        written_ms = min(written_ms, tip.stretch.written_ms)
+    return tip._replace(written_ms=written_ms, dated_ms=written_ms if chain.base.history else 0)
 
 
 def delete_chain(storage: Storage, base_id: str) -> int:
@@ -289,13 +307,15 @@ def delete_chain(storage: Storage, base_id: str) -> int:
     for stored in storage.list(f"{CHANGES}/{base_id}"):
         _, _, file_name = stored.path.rpartition("/")
         name = file_name.removesuffix(UNFINISHED_SUFFIX)
-        if name == END or _NAME.fullmatch(name):  # any other file is not ours
+        if name == END or _NAME.fullmatch(name) or _RESUMED.fullmatch(name):  # any other file is not ours
             objects.append(stored)
     deque(in_parallel(storage.delete, [stored.path for stored in objects]), maxlen=0)  # runs all deletes
     return sum(stored.size for stored in objects)
 
 
-def encode_changes(path: str, before: int, after: int, entries: Sequence[Entry]) -> bytes:
+def encode_changes(
+    path: str, before: int, after: int, entries: Sequence[Entry], stretches: Sequence[Stretch] = ()
+) -> bytes:
     """Return the object to store at `path`. `before` and `after` are the source's positions around the entries."""
     import zstandard
 
@@ -303,8 +323,11 @@ def encode_changes(path: str, before: int, after: int, entries: Sequence[Entry])
     for timestamp, content in entries:
         kind, data = (_FAMILIES, json.dumps(content).encode()) if isinstance(content, dict) else (_BATCH, content)
         parts += [_ENTRY.pack(kind, timestamp, len(data)), data]
+    if stretches:
+        data = b"".join(map(encode_stretch, stretches))
+        parts += [_ENTRY.pack(_STRETCHES, 0, len(data)), data]
     body = b"".join(parts)
-    checked = _HEADER.pack(VERSION, before, after, len(body), len(path)) + path.encode()
+    checked = _HEADER.pack(VERSION if stretches else 1, before, after, len(body), len(path)) + path.encode()
     checked += zstandard.ZstdCompressor(level=1).compress(body)
     return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
 
@@ -315,12 +338,12 @@ def decode_changes(data: bytes, path: str, where: str) -> Changes:
     if len(data) < path_at or _PREFIX.unpack_from(data) != (_MAGIC, crc32c(memoryview(data)[_PREFIX.size :])):
         raise Corruption("an object of changes is cut off or has changed", path=where)
     version, before, after, size, path_size = _HEADER.unpack_from(data, _PREFIX.size)
-    if version != VERSION:
+    if not 1 <= version <= VERSION:
         raise Corruption("unknown format of changes", path=where, expected=VERSION, found=version, hint="upgrade nokv")
     if (own_path := data[path_at : path_at + path_size]) != path.encode():
         raise Corruption(f"this object of changes was stored as {own_path[:200]!r}", path=where)
     try:
-        return Changes(before, after, list(_entries(_decompress(memoryview(data)[path_at + path_size :], size))))
+        return _parse_body(before, after, _decompress(memoryview(data)[path_at + path_size :], size))
     except (ValueError, struct.error, RecursionError) as error:
         raise Corruption(f"an object of changes is malformed: {error}", path=where) from None
 
@@ -344,15 +367,22 @@ def _decompress(data: memoryview, size: int) -> bytes:
     return b"".join(pieces)
 
 
-def _entries(body: bytes) -> Iterator[Entry]:
-    offset = 0
+def _parse_body(before: int, after: int, body: bytes) -> Changes:
+    changes, offset = Changes(before, after, []), 0
     while offset < len(body):
         kind, timestamp, size = _ENTRY.unpack_from(body, offset)
         start = offset + _ENTRY.size
         offset = start + size
-        if offset > len(body) or kind not in (_FAMILIES, _BATCH):
+        if offset > len(body) or kind not in (_FAMILIES, _BATCH, _STRETCHES):
             raise ValueError("an entry is cut off, or of an unknown kind")
-        yield Entry(timestamp, body[start:offset] if kind == _BATCH else _families(body[start:offset]))
+        content = body[start:offset]
+        if kind != _STRETCHES:
+            changes.entries.append(Entry(timestamp, content if kind == _BATCH else _families(content)))
+        elif None in (stretches := decode_stretches(content)):
+            raise ValueError("a stretch is malformed")
+        else:
+            changes = changes._replace(stretches=tuple(filter(None, stretches)))
+    return changes
 
 
 def _families(data: bytes) -> dict[str, int]:

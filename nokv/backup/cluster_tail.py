@@ -18,6 +18,7 @@ from nokv.backup.catalog import Catalog as BackupCatalog
 from nokv.backup.chain import Ending, Entry
 from nokv.backup.cluster import ClusterReader, is_recovered, read_regions
 from nokv.backup.create import name_in, upload_cluster
+from nokv.backup.resuming import Resumable
 from nokv.backup.storage import Storage
 from nokv.backup.tail import READ_BYTES, Broken, Reading, Start
 from nokv.backup.upload import Created, Upload
@@ -44,7 +45,7 @@ from nokv.cluster.keyspace import (
 from nokv.cluster.mvcc.changes import EXPIRY, WITH_EXPIRIES, WITH_UNDATED, RawChange
 from nokv.cluster.raftstore.meta import undated
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
-from nokv.errors import NotSupported, PreconditionFailed, RetryError, Unavailable, WrongCluster
+from nokv.errors import NotSupported, PreconditionFailed, RetryError, Unavailable, UsageError, WrongCluster
 
 __all__ = ["Backlog", "ClusterTail", "Translator"]
 
@@ -83,10 +84,9 @@ class ClusterTail:
         # True after a fetch that stopped early or failed, because `_now` pins only the changes after its timestamp.
         self._pin_needs_renewal = False
 
-    def default_name(self, storage: Storage, earlier: BackupCatalog | None) -> str:
+    def default_name(self, storage: Storage, earlier: BackupCatalog | None) -> tuple[str, BackupCatalog]:
         with closing(ClusterReader(self._coordinators, at=0, timeout_s=TIMEOUT_S, tls_dir=self._tls_dir)) as reader:
-            name, _ = name_in(storage, reader, earlier)
-        return name
+            return name_in(storage, reader, earlier)
 
     def begin(self) -> Start:
         reader = ClusterReader(self._coordinators, at=0, timeout_s=BASE_TIMEOUT_S, tls_dir=self._tls_dir)
@@ -97,6 +97,28 @@ class ClusterTail:
         self._order = ChangeOrder(ALL_KEYS, reader.timestamp)
         self._backlog = Backlog(reader.timestamp, Translator(reader.catalog, reader.families))
         return Start(reader.timestamp, reader.timestamp, reader.families)
+
+    def resume(self, found: Resumable) -> bool:
+        lineage, position = found.chain.base.history, found.last.after
+        if lineage is None or found.chain.base.source != "cluster":
+            return False
+        try:
+            reader = ClusterReader(self._coordinators, at=position, timeout_s=TIMEOUT_S, tls_dir=self._tls_dir)
+            with closing(reader):
+                self._run(self._backend.renew_watch(position, ALL_KEYS, RENEW_S))
+        except PreconditionFailed, UsageError:  # The cluster has not kept that state, or is another one.
+            return False
+        # The number of recoveries is that of the region with the most, so only 0 proves that there was none since.
+        is_same = (reader.name, reader.identity.database) == (lineage.location, lineage.database)
+        if not is_same or reader.identity.incarnation or reader.families.keys() != found.families.keys():
+            return False
+        self._regions = reader.regions
+        self._order = ChangeOrder(ALL_KEYS, position)
+        self._backlog = Backlog(position, Translator(reader.catalog, found.families))
+        return True
+
+    def make_durable(self) -> None:
+        """Do nothing, because a cluster reports only changes that a majority has synced."""
 
     def store_base(self, upload: Upload) -> Created:
         with self._base_resources:
@@ -172,9 +194,6 @@ class ClusterTail:
             if not self._order.is_within_large_commit:
                 await self._fetch_page(page.end, high, until_ts, page_bytes)
             return
-        if not page.has_expiries and any(change.value is not None for change in page.changes):
-            hint = "upgrade all stores first (docs/guide/upgrading.md)"
-            raise NotSupported("a store of an earlier release does not report expiry times", hint=hint)
         self._backlog.add(self._order.add(low, high, page), page.undated)
 
 

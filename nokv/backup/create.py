@@ -2,7 +2,7 @@
 
 The source is only read. Each function takes a folder or a URL as `place`, stores what has changed since the previous
 backup, and returns when that has been read back and committed. With `full` it shares no file with earlier backups.
-`source` names the database in the repository. The default is HOST:PATH, and for a cluster see `name_in`. With
+`source` names the database in the repository. `name_of_directory` and `name_in` give the default. With
 `must_exist`, a repository that holds no backup yet is refused with NotFound.
 """
 
@@ -19,17 +19,18 @@ from typing import TYPE_CHECKING
 import nokv
 from nokv.backup.catalog import Catalog, read_catalog
 from nokv.backup.changes import Page, Source
-from nokv.backup.history import Sighting
 from nokv.backup.listing import Backup
+from nokv.backup.placement import Sighting
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
 from nokv.backup.storage import Storage, list_backups
 from nokv.backup.transfer.directory import DirectoryRows
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.cluster.timestamps import physical_ms
+from nokv.engine.directory.ancestry import changed_ms, make_durable, read_stretches
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.history import Identity, location_of, read_identity
+from nokv.engine.directory.history import location_of, read_identity
 from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
 from nokv.engine.directory.privacy import is_private
 from nokv.engine.opening import open_frozen
@@ -49,7 +50,9 @@ __all__ = [
     "create_from_open_directory",
     "has_holes",
     "name_in",
+    "name_of_directory",
     "open_repository",
+    "sight_directory",
     "upload_cluster",
     "upload_snapshot",
 ]
@@ -74,9 +77,11 @@ def create_from_database(
         raise NotSupported(f"{db.path} is {db.mode}: a store's data is not a database without its cluster")
     if _has_unlogged_writes(db):
         db.flush()
-    name, private = source or location_of(db._absolute_path), is_private(db._absolute_path)
-    storage = open_repository(place, must_exist=must_exist)
-    with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
+    storage, private = open_repository(place, must_exist=must_exist), is_private(db._absolute_path)
+    name, catalog = (source, None) if source else name_of_directory(storage, db._absolute_path)
+    with Upload(
+        storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress, earlier=catalog
+    ) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
 
@@ -112,8 +117,11 @@ def create_from_open_directory(
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
 
     # 2. Upload its rows. The newest writes of an etcd member are only in its Raft log, so that is replayed in a copy.
-    name, private = source or location_of(workdir), is_private(workdir)
-    with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
+    private = is_private(workdir)
+    name, catalog = (source, None) if source else name_of_directory(storage, workdir)
+    with Upload(
+        storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress, earlier=catalog
+    ) as upload:
         if record.role != "etcd":
             return _upload_directory(upload, workdir, files, record.mode)
         from nokv.backup.etcd import import_member
@@ -195,11 +203,22 @@ def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Cre
     with open_frozen(path, mode=mode, files=files, block_cache_bytes=0) as reader:
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
-        return upload_snapshot(upload, reader, read_identity(files, path, reader.sequence), _now_ms())
+        seen = sight_directory(files, path, reader.sequence)._replace(data_ms=_now_ms())
+        # After a power cut that took stored writes, the directory would look like a copy that has never had them.
+        make_durable(files, path)
+        return upload_snapshot(upload, reader, seen)
 
 
-def upload_snapshot(upload: Upload, reader: nokv.DB, identity: Identity, created_ms: int) -> Created:
-    """Store and commit a read-only database, which was opened at `created_ms`."""
+def sight_directory(files: Files, path: str, sequence: int) -> Sighting:
+    """Describe the snapshot of a directory that has just been taken at `sequence`. The caller adds its time."""
+    seen = Sighting("directory", read_identity(files, path, sequence), 0)
+    if not isinstance(files, OsFiles):
+        return seen
+    return seen._replace(stretches=read_stretches(files, path, sequence), changed_ms=changed_ms(files, path))
+
+
+def upload_snapshot(upload: Upload, reader: nokv.DB, seen: Sighting) -> Created:
+    """Store and commit a read-only database."""
     families = dict(reader._versions.families)  # including the hidden ones
     if reader.mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
         families = {name: number for name, number in families.items() if number not in range(1, FIRST_FREE_FAMILY)}
@@ -210,9 +229,7 @@ def upload_snapshot(upload: Upload, reader: nokv.DB, identity: Identity, created
             error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
         raise
     keys = sum(counts[number] for number in reader.families().values())
-    return upload.commit(
-        Sighting("directory", identity, created_ms), created_ms, keys=keys, is_exact=not reader._expiring
-    )
+    return upload.commit(seen, seen.data_ms, keys=keys, is_exact=not reader._expiring)
 
 
 def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Counter[int]:
@@ -241,6 +258,31 @@ def open_repository(place: Repository, *, must_exist: bool) -> Storage:
         hint = "is it mounted? Make the first backup of a new repository without --must-exist"
         raise NotFound(f"{storage.name} holds no backup", hint=hint)
     return storage
+
+
+def name_of_directory(storage: Storage, path: str, earlier: Catalog | None = None) -> tuple[str, Catalog]:
+    """Return the default name of a directory as a source, and the catalog that was read to find it.
+
+    That is HOST:PATH. A container gets a new host name with each start, so a database keeps the name under which it,
+    or the one from which it was restored, has been backed up from the same path."""
+    name = location_of(path)
+    try:
+        catalog = read_catalog(storage, earlier)
+        identity = read_identity(OsFiles(), path, 0)
+    except NotFound, FileNotFoundError:  # The first backup creates the repository.
+        return name, Catalog()
+    databases = {identity.database, *(branch.database for branch in identity.branches[-1:])} - {0}
+    names = [
+        backup.name
+        for backup in sorted(catalog.committed(), key=lambda backup: backup.id)
+        if backup.name == name
+        or (backup.history and backup.history.database in databases and _path_in(backup.name) == _path_in(name))
+    ]
+    return name if name in names or not names else names[-1], catalog
+
+
+def _path_in(name: str) -> str:
+    return name.partition(":")[2]
 
 
 def name_in(storage: Storage, cluster: ClusterReader, earlier: Catalog | None = None) -> tuple[str, Catalog]:

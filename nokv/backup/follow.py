@@ -5,8 +5,8 @@ of changes, when the chain has become too long for a quick restore, and when a b
 waiting. An old recording that keeps up continues until the new base has been committed, so no time is missing. One that
 is behind ends at the new snapshot, so that the two do not send the same changes over a link that is too slow already.
 
-A follower never resumes an earlier chain, because a power cut lets a directory use its sequences again. It shares
-nothing with other followers, so two of them only store the same changes twice.
+A follower that has restarted goes on with its chain if it can (resuming.py). Two that run at once share nothing, so
+they only store the same changes twice.
 
 `Follower.step` never waits for the repository, and takes its time and its background work from `Ports`. The simulator
 in tests/sim/backup.py drives it in one thread.
@@ -110,7 +110,7 @@ class Follower:
 
     def __init__(self, session: Session) -> None:
         self.bases = 0
-        """The number of bases that this follower has committed."""
+        """The number of bases that this follower has committed, or whose chain it has resumed."""
         self._session = session
         self._say = session.say
         self._now_s = session.ports.monotonic_s
@@ -235,7 +235,7 @@ class Follower:
         length = max(chain.objects / CHAIN_OBJECTS_MAX, chain.total_bytes / max(CHAIN_BYTES_MIN, live_bytes))
         if self._session.keep_s and chain.total_bytes:
             # Only whole chains are pruned, so a chain must be short in comparison with the period.
-            length = max(length, (self._now_s() - newest.began_s) / (self._session.keep_s / 2))
+            length = max(length, (self._now_s() - newest.began_s + newest.earlier_s) / (self._session.keep_s / 2))
         is_recovering = self._stalled_s is not None and self._now_s() - self._stalled_s < RECOVERY_S
         return length >= (OVERDUE_FACTOR if is_recovering else 1)
 

@@ -1,9 +1,9 @@
-"""Places each backup in a history, and decides which history of a source is the current one. Pure.
+"""Decides which history of a source is the current one. Pure. placement.py finds the history of a new backup.
 
 A *history* is one line of states of a database, like a timeline of PostgreSQL. A restore, a recovery that loses writes,
-a rollback and a copy each begin a new one, whose `Fork` names its parent and the position at which it has left it. A
-promotion does not. Positions (nokv/engine/directory/history.py) are compared only within one history, and the times of
-backups never decide between two histories.
+a rollback and a copy that has parted from its original each begin a new one, whose `Fork` names its parent and the
+position at which it has left it. A promotion and a move do not. Positions (nokv/engine/directory/history.py) are
+compared only within one history, or within one stretch (nokv/engine/directory/ancestry.py).
 
 A history has *gone on* once it has a write of its own. Until then it only repeats a state of its parent. Its newest
 state is its *head*, which is named by the history that wrote it. One history *outdates* another if it includes the
@@ -15,20 +15,20 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
+from operator import attrgetter
 from typing import NamedTuple
 
 from nokv.backup.listing import EARLIER, HISTORIES_FORMAT, Backup, Fork, Lineage
-from nokv.engine.directory.history import Branch, Identity
-
-__all__ = ["CLOCK_STEP_MS", "Histories", "History", "Sighting", "Tip", "by_history"]
+from nokv.engine.directory.ancestry import Stretch
 
 CLOCK_STEP_MS = 1000  # a clock that is off by more than this has been stepped
-UNSYNCED_MS_MAX = 600_000  # a power cut loses no write that is older than this
-FORKS_MAX = 64  # beyond this, a backup forgets the oldest ancestors that have no backup any more
+COMPARED_STRETCHES = 256  # a backup is compared with this many stretches of the earlier ones
 COPY, LOST_WRITES, RESTORE = "copy", "loss of writes", "restore"
-_IN_PLACE = (LOST_WRITES, "recovery", "repair", "rollback")  # the reasons after which the parent exists no more
+IN_PLACE = (LOST_WRITES, "recovery", "repair", "rollback")  # the reasons after which the parent exists no more
 
 
 class Tip(NamedTuple):
@@ -39,28 +39,30 @@ class Tip(NamedTuple):
     seen_ms: int  # the last time that can be restored
     digest: str = ""  # of a cluster's data, if it is known
     is_damaged: bool = False  # it may have later writes, which cannot be read
+    dated_ms: int = 0  # about the time of its last write, or 0 if that is unknown
+    stretches: tuple[Stretch, ...] = ()  # the last ones of a directory
+    is_open: bool = False  # a follower may still add to it
+
+    @property
+    def stretch(self) -> Stretch | None:
+        """The stretch of its last write, unless that is unrecorded."""
+        return next((stretch for stretch in self.stretches if stretch.end == self.position), None)
 
 
-class Sighting(NamedTuple):
-    """A snapshot of a source that is being stored as a backup."""
-
-    kind: str  # directory, cluster or etcd
-    identity: Identity
-    data_ms: int
-    seed: Identity | None = None  # the directory from which a cluster has grown
-    digest: str = ""
-    founded_ms: int = 0  # all timestamps of a cluster are later than this
-    has_lost_writes: bool = False  # a follower has seen that it lacks writes that it had before
-    read_position: int = 0  # that follower has read the source up to here, but may not have stored it all yet
-    checksum: int = 0  # as in `Lineage`
+def tip_of(backup: Backup) -> Tip:
+    """Return the state of a backup, without its chain."""
+    lineage = backup.history or Lineage(EARLIER, written_ms=backup.data_ms)
+    tip = Tip(backup.position, lineage.written_ms, backup.data_ms, backup.digest)
+    return tip._replace(dated_ms=lineage.dated_ms, stretches=lineage.stretches)
 
 
-@dataclass(slots=True)
+@dataclass(eq=False)
 class History:
     """The backups of one history, oldest first. `lineage` is the record of the newest one that has a record."""
 
     backups: list[Backup]
     tip: Tip
+    dismissed_position: int = -1  # the user has given it up as of this position
 
     @property
     def lineage(self) -> Lineage:
@@ -76,6 +78,17 @@ class History:
     def is_earlier(self) -> bool:
         """True if only releases without histories have made its backups."""
         return not any(backup.history for backup in self.backups)
+
+    @property
+    def is_dismissed(self) -> bool:
+        """True if it is kept only as the past of other histories."""
+        return self.tip.position <= self.dismissed_position
+
+    @cached_property
+    def stretches(self) -> list[Stretch]:
+        """The known stretches that lead to its tip, in order."""
+        stored = (stretch for backup in self.backups if backup.history for stretch in backup.history.stretches)
+        return _joined([*stored, *self.tip.stretches])
 
 
 class _Head(NamedTuple):
@@ -109,15 +122,14 @@ class Histories:
 
     def with_backup(self, backup: Backup) -> Histories:
         """Return the histories as they are once this backup has been added."""
-        assert backup.history is not None
-        own = self.get(backup.history_id)
-        tip = Tip(backup.position, backup.history.written_ms, backup.data_ms)
-        if own is not None and own.tip.position > tip.position:
-            tip = own.tip
-        added = History([*(own.backups if own else ()), backup], tip)
+        own, tip = self.get(backup.history_id), tip_of(backup)
+        added = History([backup], tip)
+        if own is not None:
+            added = History(
+                [*own.backups, backup], max(tip, own.tip, key=attrgetter("position")), own.dismissed_position
+            )
         return Histories([*(history for history in self.all if history is not own), added])
 
-    # -- choosing -----------------------------------------------------------------------------------------------------
     def current(self) -> list[History]:
         """Return one history for each head that is not outdated. More than one are rivals."""
         standing = [one for one in self.all if not any(self.outdates(other, one) for other in self.all)]
@@ -125,6 +137,8 @@ class Histories:
         return list(by_head.values())
 
     def outdates(self, newer: History, older: History) -> bool:
+        if newer.is_dismissed or older.is_dismissed:
+            return not newer.is_dismissed
         head = self._heads[older.id]
         return self._includes(newer, older, trust_copies=True) or any(
             self._leaves_behind(fork, head.history, head.position) for fork in self._heads[newer.id].forks
@@ -141,6 +155,15 @@ class Histories:
         ends.pop(history.id, None)
         return [*((self._by_id[name], ms) for name, ms in ends.items() if name in self._by_id), (history, None)]
 
+    def needed_by_others(self, history: History) -> list[Backup]:
+        """Return the backups of a history that are the past of another one, which has not been dismissed."""
+        ends_ms: list[float] = []
+        for other in self.all:
+            if other is not history and not other.is_dismissed:
+                ends_ms += [fork.ends_ms for fork in other.lineage.forks if fork.parent == history.id]
+                ends_ms += [math.inf if ms is None else ms for one, ms in self.line(other) if one is history]
+        return [backup for backup in history.backups if backup.data_ms <= max(ends_ms, default=-1)]
+
     def in_force(self, history: History, time_ms: int) -> str:
         """Return the id of this history, or of the ancestor that it had not replaced yet at this time."""
         head = self._heads[history.id]
@@ -149,13 +172,13 @@ class Histories:
     def groups(self, *, trust_copies: bool) -> list[list[Backup]]:
         """Return the backups in groups, within which a later one may take the place of an earlier one in a prune.
 
-        A history with writes that no other one has is the last of its own group. That a copy has all writes of its
-        parent, or that an older state has taken its parent's place, is only inferred. It counts with `trust_copies`."""
+        A history with writes that no other one has is the last of its own group. With `trust_copies`, the copies
+        that release 0.10.0 has inferred count as proven, and the writes that a directory has lost as given up."""
         current = self.current()
 
         def repeats(one: History, other: History) -> bool:
             forks = (*one.lineage.forks, *other.lineage.forks)
-            is_proven = trust_copies or all(fork.reason != COPY or fork in self._heads[one.id].forks for fork in forks)
+            is_proven = trust_copies or all(not _is_guess(fork) or fork in self._heads[one.id].forks for fork in forks)
             return is_proven and other in current and self._heads[other.id][:2] == self._heads[one.id][:2]
 
         last = [
@@ -163,10 +186,12 @@ class Histories:
             for one in self.all
             if one in current
             or not any(
-                self._includes(other, one, trust_copies=trust_copies)
+                one.is_dismissed
+                or self._includes(other, one, trust_copies=trust_copies)
                 or self._has_lost(other, one, trust_copies=trust_copies)
                 or repeats(one, other)
                 for other in self.all
+                if not other.is_dismissed
             )
         ]
         members: dict[str, list[History]] = {history.id: [] for history in last}
@@ -179,11 +204,17 @@ class Histories:
         return [[backup for one in (*members[head.id], head) for backup in one.backups] for head in last]
 
     def left_behind(self, history: History) -> list[History]:
-        """Return the histories with writes that this one lacks, although their databases may still exist."""
+        """Return the histories with writes that this one lacks, unless the user has chosen to go on without them."""
+        own = self._heads[history.id]
+        chosen = [fork for fork in own.forks if fork.reason == RESTORE]
+        if chosen and own.history == history.id and history.tip.position <= chosen[-1].start == own.forks[-1].start:
+            chosen.pop()  # It has not gone on yet, so it may be a drill.
         return [
             other
             for other in self.all
-            if self._heads[other.id].history == other.id != self._heads[history.id].history
+            if self._heads[other.id].history == other.id != own.history
+            and not other.is_dismissed
+            and not any(self._heads[other.id].position <= fork.known.get(other.id, -1) for fork in chosen)
             and not any(
                 self._includes(one, other, trust_copies=True) or self._has_lost(one, other, trust_copies=False)
                 for one in self.all
@@ -208,225 +239,100 @@ class Histories:
     def _includes(self, newer: History, older: History, *, trust_copies: bool) -> bool:
         """Return True if `newer` has every write of `older`, and is a later state."""
         head, own = self._heads[older.id], self._heads[newer.id]
-        if not trust_copies and any(fork.reason == COPY for fork in older.lineage.forks[len(head.forks) :]):
+        if not trust_copies and any(map(_is_guess, older.lineage.forks[len(head.forks) :])):
             return False
         if head.position == 0 and not head.forks:  # a new database that is still empty
             return own.position > 0
         if head.history == own.history:
             return head.position < own.position
         return any(
-            fork.parent == head.history and head.position <= fork.position and (trust_copies or fork.reason != COPY)
+            fork.parent == head.history and head.position <= fork.position and (trust_copies or not _is_guess(fork))
             for fork in own.forks
-        )
+        ) or self._shares_stretch(newer, older)
+
+    def _shares_stretch(self, newer: History, older: History) -> bool:
+        """Like `_includes`, for histories of one database. Their fork may be older than the last shared write."""
+        last = older.tip.stretch
+        if last is None or older.tip.is_damaged or newer.lineage.database != older.lineage.database:
+            return False
+        if any(newer.id in fork.replaced for fork in older.lineage.forks):  # It has gone back on purpose.
+            return False
+        is_later = (newer.tip.position, self.all.index(newer)) > (older.tip.position, self.all.index(older))
+        return is_later and last_shared([last], newer.stretches) == last.end
 
     def _has_lost(self, newer: History, older: History, *, trust_copies: bool) -> bool:
         """Return True if the database of `older` has become that of `newer`, and has lost its last writes.
 
-        A stale copy of a directory may look the same, so without `trust_copies` only a cluster's recovery counts."""
+        A directory may have lost them by mistake, so without `trust_copies` only a cluster's recovery counts."""
         head = self._heads[older.id]
         return any(
             self._leaves_behind(fork, head.history, head.position)
             for fork in self._heads[newer.id].forks
-            if fork.reason in _IN_PLACE and (trust_copies or fork.reason == "recovery")
+            if fork.reason in IN_PLACE and (trust_copies or fork.reason == "recovery")
         )
 
     def _leaves_behind(self, fork: Fork, history_id: str, position: float) -> bool:
         if position <= fork.known.get(history_id, -1):
             return True
-        # The follower of a database that was replaced may have stored its last writes after the fork was recorded.
-        replaced = self.get(history_id) if history_id in fork.replaced else None
-        return replaced is not None and not replaced.tip.is_damaged and replaced.tip.written_ms <= fork.ends_ms
-
-    # -- placing a new backup -----------------------------------------------------------------------------------------
-    def place(self, seen: Sighting) -> Lineage:
-        """Return the record of a new backup. These histories must have been read before its snapshot was taken."""
-        identity = seen.identity
-        history_id, forks = self._place_directory(seen) if seen.kind == "directory" else self._place_cluster(seen)
-        own = self.get(history_id)
-        before = own or (self.get(forks[-1].parent) if forks else None)
-
-        # A cluster's timestamps rise without writes, so only its digest can show that it has had none.
-        position = identity.position
-        if seen.digest and own is not None and seen.digest == own.tip.digest:
-            position = min(position, own.tip.position)
-        elif seen.digest and own is None and seen.seed is not None and seen.seed.branches:
-            branch = seen.seed.branches[-1]
-            position = branch.start if (seen.digest, seen.seed.position) == (branch.digest, branch.start) else position
-        written_ms = own.tip.written_ms if own is not None and position == own.tip.position else seen.data_ms
-
-        # A time before one that is stored already may come twice. A cluster's own timestamps never do that.
-        after_ms, era = (before.tip.seen_ms, before.lineage.era) if before else (0, 0)
-        era += seen.data_ms < after_ms - CLOCK_STEP_MS and not (seen.kind == "cluster" and own)
-        kept = tuple(fork for age, fork in enumerate(reversed(forks)) if age < FORKS_MAX or self.get(fork.parent))[::-1]
-        place = identity.database, identity.location, identity.incarnation
-        return Lineage(history_id, *place, position, written_ms, after_ms, era, kept, seen.checksum)
-
-    def _place_cluster(self, seen: Sighting) -> tuple[str, tuple[Fork, ...]]:
-        """Place a cluster or etcd. Its location is its id, and its incarnation rises with a recovery."""
-        identity = seen.identity
-        same = [
-            history
-            for history in self.all
-            if history.lineage.location == identity.location
-            # After a rollback, the same cluster may serve the directory again.
-            and (seen.kind == "etcd" or not (identity.database and history.lineage.database != identity.database))
-            and not history.is_earlier
-        ]
-        if same:
-            reached = [history for history in same if history.lineage.incarnation <= identity.incarnation]
-            if not reached:  # These are the servers that a recovery has given up.
-                return self._fork(same[0], seen, COPY, position=0, start=0)
-            parent = max(reached, key=lambda history: (history.lineage.incarnation, len(history.lineage.forks)))
-            if parent.lineage.incarnation == identity.incarnation and not seen.has_lost_writes:
-                return parent.id, parent.lineage.forks
-            return self._fork(parent, seen, "recovery", position=parent.backups[-1].position, start=0)
-        earlier = self.get(EARLIER)
-        if earlier and earlier.is_earlier and _may_have_stored(earlier, seen):
-            return EARLIER, ()
-        if seen.seed is not None:
-            return self._place_directory(seen._replace(identity=seen.seed, has_lost_writes=False))
-        return self._place_new(seen)
-
-    def _place_directory(self, seen: Sighting) -> tuple[str, tuple[Fork, ...]]:
-        identity = seen.identity
-        same = [history for history in self.all if history.lineage.database == identity.database != 0]
-        same = same or [history for history in self.all if _may_be_of(history, identity)]
-        if not same:
-            return self._place_new(seen)
-
-        # 1. Of the histories of this database, take the latest one of this very directory.
-        def is_here(history: History) -> bool:
-            return history.backups[-1].source == "directory" and history.lineage.incarnation == identity.incarnation
-
-        def has_place(history: History) -> bool:
-            # An earlier release has named a directory by its location too, but not since that has branched.
-            is_known = not (history.is_earlier and identity.branches)
-            is_directory = history.backups[-1].source == "directory"
-            return is_here(history) or (is_known and is_directory and history.lineage.location == identity.location)
-
-        current = self.current()
-        replaced = {name for history in same for fork in history.lineage.forks for name in fork.replaced}
-
-        def nearness(one: History) -> tuple[int, ...]:
-            if not has_place(one):
-                return False, False, one in current
-            has_location = one.lineage.location == identity.location  # An image of a disk has the same inodes.
-            return is_here(one), True, one.id not in replaced, has_location, len(one.lineage.forks), one in current
-
-        parent = max(same, key=nearness)
-
-        # 2. It continues that history, unless it has lost writes or is a copy.
-        tip = parent.tip
-        position = min(identity.position, tip.position)
-        records = (backup.history for backup in parent.backups if backup.position == identity.position)
-        if any(seen.checksum and record and record.checksum not in (0, seen.checksum) for record in records):
-            position = max(position - 1, 0)  # It has had as many writes, but other ones.
-        if position == tip.position and not seen.has_lost_writes and (is_here(parent) or parent.is_earlier):
-            return parent.id, parent.lineage.forks
-        is_image = not seen.has_lost_writes and _is_image(identity, parent)
-        reason = LOST_WRITES if has_place(parent) and not is_image else COPY
-        return self._fork(parent, seen, reason, position=position, start=position)
-
-    def _place_new(self, seen: Sighting) -> tuple[str, tuple[Fork, ...]]:
-        """Place a database that has no backup in the repository."""
-        identity = seen.identity
-        for history in reversed(self.all):
-            for fork in reversed(history.lineage.forks):
-                if fork.database == identity.database != 0:  # Its backups have been pruned, and its successor's remain.
-                    return fork.parent, history.lineage.forks[: history.lineage.forks.index(fork)]
-        if not identity.branches:
-            return _history_id(identity, ""), ()
-
-        # The databases in between may never have been backed up.
-        found = ((branch, self._parent(branch, identity)) for branch in reversed(identity.branches))
-        branch, parent = next(((branch, parent) for branch, parent in found if parent), (identity.branches[-1], None))
-        parent_id = parent.id if parent else branch.parent
-        replaced = {one.id for one in self.all if one.lineage.location == identity.location}
-        if branch.reason in ("repair", "rollback"):
-            replaced = set()  # The directory is not new, so another one may have had its location in the meantime.
-            if parent is not None and _is_elsewhere(identity, parent):
-                branch = branch._replace(reason=COPY)  # It is a copy, whose original may still exist.
-        replaced |= {parent_id} if branch.reason in _IN_PLACE else set()
-        position = (
-            branch.position if parent is None or branch.reason == RESTORE else min(branch.position, parent.tip.position)
-        )
-        start = branch.start if branch.reason == RESTORE or parent is None or branch.position <= position else 0
-        known = branch.known | {parent_id: max(position, branch.known.get(parent_id, 0))}
-        if parent is not None and branch.reason in _IN_PLACE:
-            known[parent_id] = max(position, parent.tip.position)
-        ends_ms = max(seen.data_ms, parent.tip.seen_ms if parent else 0)
-        fork = Fork(branch.reason, parent_id, branch.database, position, start, ends_ms, known, sorted(replaced))
-        return _history_id(identity, parent_id), (*(parent.lineage.forks if parent else ()), fork)
-
-    def _parent(self, branch: Branch, identity: Identity) -> History | None:
-        if branch.reason == RESTORE:
-            return self.get(branch.parent)
-        same = [one for one in self.all if one.lineage.location == branch.parent]
-        same = same or [one for one in self.all if one.lineage.database == branch.database != 0]
-        if not same and branch.reason in _IN_PLACE and not branch.database:
-            # A repair may not know the id, and the databases of earlier releases have none.
-            same = [one for one in self.all if one.is_earlier or one.lineage.location == identity.location]
-        current = self.current()
-
-        def nearness(one: History) -> tuple[bool, ...]:
-            is_here = one.backups[-1].source == "directory" and one.lineage.incarnation == identity.incarnation
-            return not _is_elsewhere(identity, one), is_here and branch.reason == "repair", one in current
-
-        return max(same, key=nearness, default=None)
-
-    def _fork(
-        self, parent: History, seen: Sighting, reason: str, *, position: int, start: int
-    ) -> tuple[str, tuple[Fork, ...]]:
-        """Begin a history for a database that has left `parent` without recording it."""
-        ends_ms = max(seen.data_ms, parent.tip.seen_ms)
-        fork = Fork(reason, parent.id, parent.lineage.database, position, start, ends_ms, {parent.id: position}, [])
-        if reason in _IN_PLACE:
-            fork = replace(fork, known={parent.id: max(parent.tip.position, seen.read_position)}, replaced=[parent.id])
-        return _history_id(seen.identity, parent.id), (*parent.lineage.forks, fork)
+        if (other := self.get(history_id)) is None or other.tip.is_damaged:
+            return False
+        # A database may have had writes before the fork that were stored only afterwards, as a lost machine has.
+        written_ms = other.tip.written_ms
+        if history_id == fork.parent and fork.unstored_since_ms < written_ms <= fork.unstored_until_ms:
+            return True
+        return history_id in fork.replaced and written_ms <= fork.ends_ms
 
 
-def _may_be_of(history: History, identity: Identity) -> bool:
-    """Return True if a history may be that of this directory, although one of them has no id."""
-    first_id = identity.branches[0].database if identity.branches else identity.database
-    if first_id:  # It is newer than the releases without histories, and all its backups have recorded its id.
-        return False
-    if identity.branches:  # Only a follower of an earlier release can have stored it without its id.
-        return history.is_earlier and identity.branches[-1].start < history.tip.position <= identity.position
-    # A program of an earlier release may have dropped the id from the manifest.
-    lineage = history.lineage
-    return not lineage.database or (lineage.location, lineage.incarnation) == (identity.location, identity.incarnation)
+def _is_guess(fork: Fork) -> bool:
+    """Return True if only positions suggest that a copy has its parent's writes up to the fork."""
+    return fork.reason == COPY and not fork.is_proven
 
 
-def _may_have_stored(earlier: History, seen: Sighting) -> bool:
-    """Return True if the newest backup of an earlier release may be one of this cluster or etcd.
-
-    Those releases gave a database no id, and recorded no seed. Unlike etcd, a cluster can be read at a past time."""
-    newest = earlier.backups[-1]
-    if newest.source != seen.kind or seen.identity.database or seen.seed is not None:
-        return False
-    return seen.founded_ms <= newest.data_ms if seen.kind == "cluster" else newest.position <= seen.identity.position
+def last_shared(ours: Iterable[Stretch], theirs: Iterable[Stretch]) -> int:
+    """Return the last position that two lists of stretches have in common, or 0."""
+    ends = {stretch.id: stretch.end for stretch in theirs}
+    return max((min(stretch.end, ends[stretch.id]) for stretch in ours if stretch.id in ends), default=0)
 
 
-def _is_elsewhere(identity: Identity, history: History) -> bool:
-    """Return True if a history is known to be that of a directory with another location and another inode."""
-    lineage = history.lineage
-    is_known = history.backups[-1].source == "directory" and not history.is_earlier
-    return is_known and lineage.location != identity.location and lineage.incarnation != identity.incarnation
+def have_parted(ours: Iterable[Stretch], theirs: Sequence[Stretch]) -> bool:
+    """Return True if two lists give some position to different stretches. `theirs` is in order."""
+    for one in ours:
+        first = bisect_right(theirs, one.start, key=attrgetter("end"))
+        if any(other.start < one.end and other.id != one.id for other in theirs[first : first + 2]):
+            return True
+    return False
 
 
-def _is_image(identity: Identity, history: History) -> bool:
-    """Return True if a directory that lacks writes of a history is on an image of its disk, despite an equal inode.
-
-    A container has a new host name after a power cut, but it has the same path, and lacks only the last writes."""
-    location, tip = history.lineage.location, history.tip
-    if location == identity.location:
-        return False
-    has_other_path = location.partition(":")[2] != identity.location.partition(":")[2]
-    missed_ms = (backup.data_ms for backup in history.backups if backup.position > identity.position)
-    return has_other_path or min(missed_ms, default=tip.written_ms) < tip.written_ms - UNSYNCED_MS_MAX
+def _joined(stretches: Iterable[Stretch]) -> list[Stretch]:
+    """Return each of these stretches once, as far as it is known to reach, and in order."""
+    by_id = {stretch.id: stretch for stretch in sorted(stretches, key=attrgetter("end"))}
+    return sorted(by_id.values(), key=attrgetter("end"))
 
 
-def _history_id(identity: Identity, parent_id: str) -> str:
-    """Return the id of a new history. Two processes that back up the same database at once compute the same one."""
-    cluster = "" if "/" in identity.location else identity.location  # A directory may be mounted under many names.
-    return hashlib.sha256(repr((identity.database, identity.incarnation, cluster, parent_id)).encode()).hexdigest()[:12]
+def separated(backups: Sequence[Backup], later: Mapping[str, Sequence[Stretch]]) -> list[Backup]:
+    """Return the backups of one history, of which those that have parted from the earlier ones get another history.
+
+    Two copies of a directory may both continue a history, if neither could see the other's writes yet. `later` has the
+    last stretches of chains, by the id of their base."""
+    lines: list[tuple[list[Stretch], Lineage | None]] = []  # each with the record of its first backup, if it is new
+    result = []
+    for backup in backups:
+        if (lineage := backup.history) is None or not (lineage.stretches or later.get(backup.id)):
+            result.append(backup)
+            continue
+        own = _joined([*lineage.stretches, *later.get(backup.id, ())])
+        line = next((line for line in lines if not have_parted(own, line[0])), None)
+        if line is None and lines:
+            position = last_shared(own, lines[0][0])
+            ends_ms, known = backup.data_ms - 1, {lineage.id: position}
+            fork = Fork(COPY, lineage.id, lineage.database, position, position, ends_ms, known, [], is_proven=True)
+            history_id = hashlib.sha256(backup.id.encode()).hexdigest()[:12]
+            lines.append(line := ([], replace(lineage, id=history_id, forks=(*lineage.forks, fork))))
+        elif line is None:
+            lines.append(line := ([], None))
+        stretches, first = line
+        stretches[:] = _joined([*stretches[-COMPARED_STRETCHES:], *own])
+        if first is not None:
+            backup = replace(backup, history=replace(lineage, id=first.id, forks=first.forks))
+        result.append(backup)
+    return result

@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from nokv.cluster.timestamps import physical_ms
+from nokv.engine.directory.ancestry import Stretch
 from nokv.engine.directory.history import check_fields
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
@@ -39,7 +40,7 @@ __all__ = [
 ]
 
 BACKUP_FILE = "BACKUP.json"
-FORMAT = 4
+FORMAT = 5
 HISTORIES_FORMAT = 4
 """The first format that records the history of a backup."""
 EARLIER = "earlier"
@@ -106,6 +107,10 @@ class Fork:
     ends_ms: int  # from this time on, the parent's states no longer count
     known: dict[str, int]  # the positions up to which it has knowingly left other histories behind
     replaced: list[str]  # the histories whose database has given its place to the new one
+    is_proven: bool = False  # unlike in format 4, `position` is not inferred
+    # The parent's writes between these times, by its own clock, were made before a restore that could not know them.
+    unstored_since_ms: int = 0
+    unstored_until_ms: int = 0
 
 
 @dataclass(slots=True, frozen=True)
@@ -122,6 +127,9 @@ class Lineage:
     era: int = 0  # rises when the source's clock is found to have gone back
     forks: tuple[Fork, ...] = ()  # oldest first
     checksum: int = 0  # of all rows of a directory in which none expires, or 0
+    stretches: tuple[Stretch, ...] = ()  # some of a directory's, in order. This and the following are new in format 5
+    dated_ms: int = 0  # about the time of the last write, or 0 if that is unknown
+    clock_ahead_ms: int = 0  # how far its clock is ahead of the repository's, which may be negative
 
 
 @dataclass(slots=True, frozen=True)
@@ -240,11 +248,15 @@ def decode_backup(data: bytes, path: str) -> Backup:
 
 def _lineage(entry: dict[str, Any]) -> Lineage:
     """Raise TypeError, KeyError or AttributeError if the record is malformed."""
-    one = Lineage(**{**entry, "forks": tuple(Fork(**fork) for fork in entry["forks"])})
+    forks = tuple(Fork(**fork) for fork in entry["forks"])
+    stretches = tuple(Stretch(*fields) for fields in entry.get("stretches", ()))
+    one = Lineage(**{**entry, "forks": forks, "stretches": stretches})
     numbers = [one.database, one.incarnation, one.position, one.written_ms, one.after_ms, one.era, one.checksum]
+    numbers += [one.dated_ms, abs(one.clock_ahead_ms), *(number for stretch in stretches for number in stretch[:4])]
     check_fields(numbers=numbers, texts=[one.id, one.location])
     for fork in one.forks:
         numbers = [fork.database, fork.position, fork.start, fork.ends_ms, *fork.known.values()]
+        numbers += [fork.unstored_since_ms, fork.unstored_until_ms]
         check_fields(numbers=numbers, texts=[fork.reason, fork.parent, *fork.replaced])
     return one
 

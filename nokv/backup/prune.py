@@ -12,18 +12,16 @@ The marks are empty files in a backup's folder (catalog.py), and a backup's *lis
 from __future__ import annotations
 
 import contextlib
-import json
-import os
 import re
 import time
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
-from typing import Any
 
 from nokv.backup.catalog import (
     ABANDONED,
+    DISMISSED,
     PRUNED,
     RUNNING,
     STARTED,
@@ -33,11 +31,10 @@ from nokv.backup.catalog import (
     read_histories,
 )
 from nokv.backup.chain import SILENCE_S_MAX, Chain, delete_chain, read_chain
-from nokv.backup.history import by_history
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import CHANGES, Archived, Storage, holds, write_once
-from nokv.backup.upload import process_space
+from nokv.backup.upload import has_exited, read_owner
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
 
@@ -54,12 +51,14 @@ class Pruned:
     """The result of `prune`.
 
     `deferred` is True if no file was deleted because a backup was running or arriving. The next prune deletes them.
+    `shared` has the backups of a removed history that stay, because they are the past of another one.
     """
 
     kept: list[str]
     removed: list[str]
     freed_bytes: int
     deferred: bool
+    shared: list[str] = field(default_factory=list)
 
 
 def retained(backups: Sequence[Backup], *, last: int, daily: int, weekly: int, monthly: int = 0) -> set[str]:
@@ -92,8 +91,9 @@ def prune(
 ) -> Pruned:
     """Remove the backups in `remove` or in `history`, those that no rule keeps, and those whose process has died.
 
-    The rules apply separately to each source, and to each history with writes that no other one has. They never apply
-    to what a follower keeps. Raises Corruption, and changes nothing, if a list or the newest kept backup is damaged.
+    The backups of `history` that are the past of another one stay, but no longer compete with it. The rules apply
+    separately to each source, and to each history with writes that no other one has. They never apply to what a
+    follower keeps. Raises Corruption, and changes nothing, if a list or the newest kept backup is damaged.
     """
     # 1. Check the arguments, and that it is known which files each remaining backup needs.
     policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
@@ -104,7 +104,8 @@ def prune(
     storage = open_storage(place)
     catalog = read_catalog(storage)
     only = None if source is None else catalog.find_source(source)
-    removed = set(remove) | (set() if history is None else _of_history(catalog, history, only))
+    unneeded, shared, position = (set(), [], 0) if history is None else _of_history(storage, catalog, history, only)
+    removed = set(remove) | unneeded
     complete = {backup.id for backup in catalog.backups}
     if unknown := sorted(removed - complete - catalog.not_whole().keys()):
         raise NotFound(f"{storage.name} holds no backup {unknown[0]}")
@@ -117,8 +118,9 @@ def prune(
 
     # 2. Apply the rules to each group.
     for name, all_backups in catalog.sources(_listed(catalog, removed)).items():
-        is_meant = any(policy) and only in (None, name)
-        for backups in _groups(storage, catalog, all_backups, trust_copies=False) if is_meant else ():
+        if not any(policy) or only not in (None, name):
+            continue
+        for backups in read_histories(storage, catalog, all_backups).groups(trust_copies=False):
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
             surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
@@ -131,24 +133,31 @@ def prune(
             removed |= surplus
 
     # 3. Mark the backups, and delete their files.
-    return _remove(storage, catalog, removed, dry_run=dry_run)
+    shared = [folder for folder in shared if folder not in removed]
+    for folder in () if dry_run else shared:
+        _mark(storage, folder, f"{DISMISSED}{position}")
+    return replace(_remove(storage, catalog, removed, dry_run=dry_run), shared=shared)
 
 
-def _of_history(catalog: Catalog, history: str, source: str | None) -> set[str]:
-    """Return the ids of a history's backups. Raises UsageError if several sources have one with this id."""
-    backups = [one for one in catalog.committed() if one.history_id == history and source in (None, one.name)]
-    if not backups:
-        raise NotFound(f"there is no backup of history {history}", hint="nokv backup list shows the histories")
-    if len(names := catalog.sources(backups)) > 1:
-        raise UsageError(f"{', '.join(names)} all have a history {history}", hint="choose one with --source NAME")
-    return {backup.id for backup in backups}
+def _of_history(
+    storage: Storage, catalog: Catalog, history_id: str, source: str | None
+) -> tuple[set[str], list[str], int]:
+    """Return the ids of a history's backups that may go, those that another history needs, and its position.
 
-
-def _groups(storage: Storage, catalog: Catalog, backups: list[Backup], *, trust_copies: bool) -> list[list[Backup]]:
-    """Return the backups of one source as `Histories.groups` does. The chains of a single history need no reading."""
-    if len(groups := by_history(backups)) <= 1:
-        return groups
-    return read_histories(storage, catalog, backups).groups(trust_copies=trust_copies)
+    Raises UsageError if several sources have a history with this id."""
+    found = {}
+    for name, backups in catalog.sources(catalog.committed()).items():
+        if source in (None, name) and (histories := read_histories(storage, catalog, backups)).get(history_id):
+            found[name] = histories
+    if not found:
+        raise NotFound(f"there is no backup of history {history_id}", hint="nokv backup list shows the histories")
+    if len(found) > 1:
+        raise UsageError(f"{', '.join(found)} all have a history {history_id}", hint="choose one with --source NAME")
+    (histories,) = found.values()
+    history = histories.get(history_id)
+    assert history is not None
+    shared = [backup.id for backup in histories.needed_by_others(history)]
+    return {backup.id for backup in history.backups}.difference(shared), shared, history.tip.position
 
 
 def expire(storage: Storage, source: str, now_ms: int, earlier: Catalog | None = None) -> Pruned:
@@ -157,8 +166,8 @@ def expire(storage: Storage, source: str, now_ms: int, earlier: Catalog | None =
     removed: set[str] = set()
     # The caller has just stored a base, so the newest file has the present time of the repository's clock.
     file_now_ms = max((file.modified_ms for files in catalog.folders.values() for file in files.values()), default=0)
-    # In some containers each start looks like a copy, and `--keep` promises nothing beyond its period.
-    for backups in _groups(storage, catalog, catalog.sources().get(source, []), trust_copies=True):
+    # `--keep` promises nothing beyond its period, not even for writes that the directory has lost.
+    for backups in read_histories(storage, catalog, catalog.sources().get(source, [])).groups(trust_copies=True):
         followed = catalog.followed(backups)
         # Another follower, which keeps everything, may have made the newest base just now.
         has_period = bool(followed and catalog.keep_s(followed[-1].id))
@@ -294,28 +303,7 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
     if ABANDONED in names or _is_idle(catalog, folder):
         return True
 
-    # Otherwise its process is looked up, which is possible only on the same machine.
-    owner = _read_owner(storage, folder, RUNNING if RUNNING in names else STARTED)
-    # The process of a backup that is still arriving in a copy has ended too, but that backup may have committed.
-    if owner.get("space") != process_space() or owner.get("repository", storage.identity) != storage.identity:
-        return False
-    try:
-        if owner["pid"] > 0:
-            os.kill(owner["pid"], 0)  # Signal 0 only tests whether the process exists.
-    except ProcessLookupError:
-        return True
-    except OSError, KeyError, TypeError, OverflowError:  # a damaged marker, or another user's process
-        return False
-    return False
-
-
-def _read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
-    """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
-    try:
-        owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
-    except OSError, ValueError, Archived, Corruption:
-        return {}
-    return owner if isinstance(owner, dict) else {}
+    return has_exited(storage, read_owner(storage, f"{folder}/{RUNNING if RUNNING in names else STARTED}"))
 
 
 def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:

@@ -4,7 +4,7 @@ A `Recording` is a state machine that the follower's thread drives. That thread 
 of about a second into the outbox as one object. All requests to the repository are background work, so that neither a
 long base nor a slow bucket keeps it from reading:
 
-    prepare   connects, lists the repository, and takes the snapshot
+    prepare   connects, lists the repository, and takes the snapshot, or resumes an earlier chain (resuming.py)
     send      stores the objects of the outbox in order. It is repeated until that succeeds
     base      stores the snapshot, once the first object is there
     clean up  removes a base that has failed
@@ -15,6 +15,7 @@ the chain ends with a named gap.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -24,15 +25,18 @@ from functools import partial
 from typing import NamedTuple
 
 from nokv.backup.background import Ports
-from nokv.backup.catalog import FOLLOWED, PRUNED, Catalog
+from nokv.backup.catalog import FOLLOWED, PRUNED, Catalog, read_catalog
 from nokv.backup.chain import END, HEARTBEAT_S, Ending, Entry, Link, delete_chain, encode_changes, why_blurred
 from nokv.backup.create import open_repository
 from nokv.backup.listing import BACKUP_FILE, Backup
 from nokv.backup.prune import discard
+from nokv.backup.resuming import Resumable, claim, find_resumable
 from nokv.backup.storage import CHANGES, Storage, write_once
 from nokv.backup.tail import Broken, Reading, Start, Tail
 from nokv.backup.upload import Say, Upload
-from nokv.errors import NoKVError, NotAllowed, NotSupported, PreconditionFailed, RetryError, Unavailable
+from nokv.cluster.timestamps import physical_ms
+from nokv.engine.directory.ancestry import Stretch
+from nokv.errors import Busy, NoKVError, NotAllowed, NotFound, NotSupported, PreconditionFailed, RetryError, Unavailable
 
 __all__ = ["ChainWriter", "Recording", "Session"]
 
@@ -68,6 +72,16 @@ class ChainWriter:
         self._newest = start.timestamp  # the time of the last entry
         self._covered = start.timestamp  # the end of the last object's span
         self._ends_in_gap = False  # the last object restores no time
+        self._stretches: tuple[Stretch, ...] = ()  # the source's last ones, as of its last write
+
+    @classmethod
+    def resuming(cls, found: Resumable) -> ChainWriter:
+        """Return a writer whose objects follow those of an earlier one."""
+        chain, last = found.chain, found.last
+        writer = cls(chain.base.id, Start(chain.until, last.after, found.families))
+        writer.objects, writer.total_bytes = len(chain.links), sum(link.size for link in chain.links)
+        writer._written, writer._stretches = last.entries[0].timestamp, last.stretches
+        return writer
 
     @property
     def has_news(self) -> bool:
@@ -95,6 +109,8 @@ class ChainWriter:
             self._newest = self._written = entry.timestamp
         self._entries += reading.entries
         self._position = reading.position
+        if reading.stretches is not None:
+            self._stretches = reading.stretches
         if reading.is_blurred:
             self._since = None
         if reading.until is not None:
@@ -111,7 +127,7 @@ class ChainWriter:
         path = link.path(self.base_id)
         # The first entry repeats the families, and tells a reader of this object alone when the last write was.
         entries = [Entry(self._written, self._first_families), *self._entries]
-        data = encode_changes(path, self._before, self._position, entries)
+        data = encode_changes(path, self._before, self._position, entries, self._stretches)
 
         # The next object begins where this one ends.
         self._before = self._position
@@ -153,6 +169,8 @@ class Session:
     must_exist: bool
     catalog: Catalog | None = None  # the last one that was read, so that its lists are not read again
     has_lost_writes: bool = False  # the source has lost writes, and no chain has followed it since
+    history_id: str = ""  # the history of its newest base
+    may_resume: bool = True  # no recording has begun yet
     read_position: int = 0  # the furthest position that one of its chains has reached
     failed_bases: list[str] = field(default_factory=list)  # the ids of those that are still in the repository
 
@@ -170,6 +188,8 @@ class Recording:
         self.since = 0
         """The time of the snapshot."""
         self.began_s = session.ports.monotonic_s()
+        self.earlier_s = 0.0
+        """The age that a resumed chain had when this recording began."""
         self.is_reading = True
         self.is_cancelled = self.is_finished = False
         self.error: BaseException | None = None
@@ -181,7 +201,9 @@ class Recording:
         self._now_s = session.ports.monotonic_s
         self._resources = ExitStack()
         self._upload: Upload | None = None
-        self._has_lost_writes = session.has_lost_writes
+        self._lost_from = session.history_id if session.has_lost_writes else ""
+        self._resumed: Backup | None = None  # the base of the chain that it has resumed
+        self._end_name = END
         self._ending: Ending | None = None
         self._reach: int | None = None  # the timestamp at which a chain that is continued may end
 
@@ -255,6 +277,9 @@ class Recording:
             except NotSupported as error:
                 self.cancel(error)
 
+        if self.base is None and self._resumed is not None and self._stored_s >= self.began_s:
+            self.base = self._resumed  # It has caught up.
+
         start = self._session.ports.start
         is_idle = self._work is None and self._sending is None
         if self.is_cancelled:
@@ -262,7 +287,7 @@ class Recording:
                 self._work = start(self._clean_up)
         elif self._outbox and self._sending is None and self._now_s() >= self._retry_s:
             self._sending = start(partial(self._send, len(self._outbox)))
-        elif is_idle and self.base is not None and not self.is_reading and not self._outbox:
+        elif is_idle and (self.base or self._resumed) and not self.is_reading and not self._outbox:
             self._finish()
         # Every committed base has its first object, so that a chain without one is known to be lost.
         if self._sent_bytes and not self._is_base_begun and not self.is_cancelled:
@@ -303,9 +328,14 @@ class Recording:
         self._tail = tail = self._resources.enter_context(closing(session.connect()))
         open_repository(session.storage, must_exist=session.must_exist)
         self._discard_failed_bases()
+        name = session.source
+        if not name:
+            name, session.catalog = tail.default_name(session.storage, session.catalog)
+        if session.may_resume and (go_on := self._resume(name)) is not None:
+            return go_on
         upload = Upload(
             session.storage,
-            session.source or tail.default_name(session.storage, session.catalog),
+            name,
             private=tail.private,
             full=False,
             say=session.say,
@@ -314,7 +344,7 @@ class Recording:
             ports=session.ports,
         )
         self._upload = upload
-        upload.has_lost_writes, upload.read_position = self._has_lost_writes, session.read_position
+        upload.lost_from, upload.read_position = self._lost_from, session.read_position
         upload.begin()
         upload.mark(f"{FOLLOWED}{session.keep_s}")
         snapshot_s, start = self._now_s(), tail.begin()
@@ -328,12 +358,38 @@ class Recording:
 
         return begin_chain
 
+    def _resume(self, name: str) -> Callable[[], None] | None:
+        """Take over the chain of an earlier follower. Return None if a base is needed."""
+        session, now_ms = self._session, self._session.ports.clock.time_ms()
+        try:
+            session.catalog = read_catalog(session.storage, session.catalog)
+        except NotFound:  # The first base creates the repository.
+            return None
+        found = find_resumable(session.storage, session.catalog, name, session.keep_s, now_ms)
+        session.may_resume = False
+        if found is None or found.chain.base.private != self._tail.private or not self._tail.resume(found):
+            return None
+        if (suffix := claim(session.storage, found.chain, private=self._tail.private)) is None:
+            raise Busy("another follower has gone on with the last chain")
+
+        def go_on() -> None:
+            self._resumed, self._is_base_begun, self._end_name = found.chain.base, True, END + suffix
+            session.history_id = found.chain.base.history_id
+            self.since, self.chain = found.chain.until, ChainWriter.resuming(found)
+            self.earlier_s = max(now_ms - physical_ms(found.chain.since), 0) / 1000
+            # The writes since the chain's end are not stored yet, and an object is due at once.
+            self._read_s = self._stored_s = math.nextafter(self.began_s, -math.inf)
+            self._cut_s = -math.inf
+
+        return go_on
+
     def _store_base(self) -> Callable[[], None]:
         assert self._upload is not None
         created = self._tail.store_base(self._upload)
 
         def announce() -> None:
             self.base = created.backup
+            self._session.history_id = created.backup.history_id
 
         return announce
 
@@ -421,7 +477,7 @@ class Recording:
 
     def _end_chain(self, chain: ChainWriter, ending: Ending, until: int | None = None) -> None:
         self._enqueue(*chain.cut(ending, until))
-        self._enqueue(f"{CHANGES}/{chain.base_id}/{END}", b"")
+        self._enqueue(f"{CHANGES}/{chain.base_id}/{self._end_name}", b"")
         self._stop_reading()
 
     def _stop_reading(self) -> None:
@@ -437,6 +493,7 @@ class Recording:
     def _send(self, count: int) -> None:
         """Store the first objects of the outbox. Raises _BaseRemoved, and the errors of the repository."""
         storage = self._session.storage
+        self._tail.make_durable()
         for _ in range(count):
             if self.is_cancelled:
                 return

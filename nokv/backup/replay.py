@@ -11,6 +11,7 @@ continues the previous one, and writes its changes.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -37,6 +38,7 @@ from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, Storage
 from nokv.backup.times import format_time
 from nokv.cluster.timestamps import compose, physical_ms
+from nokv.engine.directory.history import RESTORED_MS
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
 
@@ -60,7 +62,7 @@ class Point:
     notes: list[str] = field(default_factory=list)
     """Remarks for the user about this choice."""
     known: dict[str, int] = field(default_factory=dict)
-    """The newest position of each history of the source, as of this choice."""
+    """The newest position of each history of the source, as of this choice, and the time of that."""
 
     @property
     def data_ms(self) -> int:
@@ -125,6 +127,7 @@ def locate(
     Where no follower has run, that is the state of the newest backup up to `at`. Raises the errors of `choose`,
     NotFound for a time in a gap, and PreconditionFailed if several histories or chains have a state for that time.
     """
+    now_ms = _now_ms()
     if backup_id is None:
         of_history = [backup.name for backup in catalog.backups if backup.history_id == history_id]
         source = of_history[0] if source is None and len(set(of_history)) == 1 else source
@@ -138,9 +141,13 @@ def locate(
         point = Point(chosen)  # An id without a time means the base alone.
         if at is not None and catalog.followed([chosen]):
             point = _at(storage, chosen, summarise(storage, [chosen]), [chosen], at)
-    point.known = {history.id: history.tip.position for history in histories.all}
+    point.known = {history.id: history.tip.position for history in histories.all} | {RESTORED_MS: now_ms}
     point.notes += [f"skipped {other}: {why}" for other, why in catalog.not_whole().items() if other != point.backup.id]
     return point
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _in_histories(
@@ -169,7 +176,8 @@ def _in_histories(
         point = _at(storage, chosen, _line_summaries(storage, catalog, histories, history), backups, at)
     if history_id is None and at is None:
         point.notes += [
-            f"warning: {describe(other)} has writes that {describe(history)} has left behind; --history chooses"
+            f"warning: {describe(other)} has writes that {describe(history)} has left behind; --history chooses, "
+            f"and this gives them up: nokv backup prune REPOSITORY --history {other.id}"
             for other in histories.left_behind(history)
         ]
     return point
@@ -187,7 +195,8 @@ def _choose_history(histories: Histories, history_id: str | None, at: int | None
     if len(current) > 1 and (at is None or len({histories.in_force(one, physical_ms(at)) for one in current}) > 1):
         raise PreconditionFailed(
             f"several databases have gone on under this source: {' and '.join(map(describe, current))}",
-            hint="choose one with --history ID. To be rid of another: nokv backup prune REPOSITORY --history ID",
+            hint="choose one with --history ID. To be rid of another, and keep the past that they share: "
+            "nokv backup prune REPOSITORY --history ID",
         )
     return current[0] if current else None
 

@@ -17,14 +17,17 @@ from typing import NamedTuple, Protocol
 import nokv
 from nokv.backup.catalog import Catalog
 from nokv.backup.chain import BATCH_HEADER, Ending, Entry, end_of_ms
-from nokv.backup.create import has_holes, upload_snapshot
-from nokv.backup.history import CLOCK_STEP_MS
+from nokv.backup.create import has_holes, name_of_directory, sight_directory, upload_snapshot
+from nokv.backup.history import CLOCK_STEP_MS, last_shared
+from nokv.backup.placement import place
+from nokv.backup.resuming import Resumable
 from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Upload
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.compaction.values import value_name
+from nokv.engine.directory.ancestry import Stretch, clipped, make_durable, read_stretches
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
-from nokv.engine.directory.history import location_of, read_identity
+from nokv.engine.directory.history import read_identity
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.directory.privacy import is_private
 from nokv.engine.manifest.log import CURRENT
@@ -43,6 +46,7 @@ __all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
 READ_BYTES = 4 << 20  # the changes that one read returns, unless a single batch is larger
 POLL_S = 0.025  # a program may create a segment and remove it again within little more than this
 BLUR_MS_MAX = 1000  # writes whose time is known less precisely than this leave a gap
+CHAINED_STRETCHES = 16  # an object of changes has this many of the newest stretches
 FREE_SHARE_MAX = 0.5  # removed files that are held beyond this share of the free space are given up, with a gap
 
 
@@ -80,23 +84,33 @@ class Reading(NamedTuple):
     """True if its writes may have been made at quite other times than their timestamps say."""
     ends_blurred: bool = False
     """True if even the state at `until` is unknown. All writes up to it then only belong to the newest state."""
+    stretches: tuple[Stretch, ...] | None = None
+    """The last ones of a directory, if it has had writes."""
 
 
 class Tail(Protocol):
     """One connection to a source. Creating it raises the errors that would prevent a base, and stores nothing.
 
-    `begin` comes first. After it, one thread may call `store_base` while another one calls the other methods."""
+    `begin` or `resume` comes first. Then one thread may call `store_base` while another calls the other methods."""
 
     private: bool  # only the owner may read the backups
     poll_s: float  # the interval between reads
     knows_times: bool  # a change has its own time, so that even one that is read late can be restored
 
-    def default_name(self, storage: Storage, earlier: Catalog | None) -> str:
-        """Return the name of the source, if the user has given none. `earlier` is as for `read_catalog`."""
+    def default_name(self, storage: Storage, earlier: Catalog | None) -> tuple[str, Catalog]:
+        """Return the name of the source, if the user has given none, and the catalog as of `read_catalog`."""
         ...
 
     def begin(self) -> Start:
         """Take the snapshot, after which the changes begin."""
+        ...
+
+    def resume(self, found: Resumable) -> bool:
+        """Begin where a chain has ended. Return False, and begin nothing, unless the source has all later changes."""
+        ...
+
+    def make_durable(self) -> None:
+        """Keep a power cut from taking the changes that have been read. Any thread may call this."""
         ...
 
     def store_base(self, upload: Upload) -> Created:
@@ -140,6 +154,7 @@ class DirectoryTail:
         self._clock = clock
         self.private = is_private(path)
         self.poll_s = POLL_S
+        self._is_catching_up = False  # it has resumed a chain, and not yet read the writes since its end
         self._path = path
         self._files = OsFiles()
         self._open_snapshot().close()  # raises now if the directory cannot be followed
@@ -153,8 +168,8 @@ class DirectoryTail:
             stack.callback(self._log.close)
             self._resources = stack.pop_all()
 
-    def default_name(self, storage: Storage, earlier: Catalog | None) -> str:
-        return location_of(self._path)
+    def default_name(self, storage: Storage, earlier: Catalog | None) -> tuple[str, Catalog]:
+        return name_of_directory(storage, self._path, earlier)
 
     def _open_snapshot(self) -> nokv.DB:
         """Open the directory for reading. Raise unless it is a standalone database whose log has no hole."""
@@ -180,20 +195,46 @@ class DirectoryTail:
 
     def begin(self) -> Start:
         self._snapshot = snapshot = self._resources.enter_context(self._open_snapshot())
-        self._identity = read_identity(self._files, self._path, snapshot.sequence)
+        self._look_at(snapshot)
+        self._snapshot_sizes = _sizes(snapshot._versions)
+        start = Start(end_of_ms(self._seen.data_ms), snapshot.sequence, dict(snapshot._versions.families))
+        self._start_at(snapshot, start)
+        return start
+
+    def resume(self, found: Resumable) -> bool:
+        history, position = found.histories.get(found.chain.base.history_id), found.last.after
+        assert history is not None
+        with self._open_snapshot() as snapshot:
+            self._look_at(snapshot)
+            # Its records must prove that it has the chain's last write, and its log must have all later ones.
+            last, stretches = history.tip.stretch, clipped(self._seen.stretches, snapshot.sequence)
+            is_proven = last is not None and last_shared([last], stretches) == position == history.tip.position
+            if not is_proven or snapshot._versions.last_sequence > position:
+                return False
+            if place(found.histories, self._seen).id != history.id:
+                return False
+            self._start_at(snapshot, Start(found.chain.until, position, found.families))
+        self._is_catching_up = True
+        return True
+
+    def _look_at(self, snapshot: nokv.DB) -> None:
+        seen = sight_directory(self._files, self._path, snapshot.sequence)
         self._clocks = self._read_clocks()
-        self._created_ms = self._clocks.wall_ms
-        self._log.start(snapshot.stats()["reader"]["segment"], snapshot.sequence)
+        self._seen = seen._replace(data_ms=self._clocks.wall_ms, is_followed=True)
+
+    def _start_at(self, snapshot: nokv.DB, start: Start) -> None:
+        self._log.start(snapshot.stats()["reader"]["segment"], start.position)
         self._versions = snapshot._versions
-        self._snapshot_sizes = _sizes(self._versions)
-        self._families = dict(self._versions.families)
+        self._families = start.families
         # These are the times of the last read, of the last read that was current, and of the last one with entries.
-        self._latest = self._until = self._written = end_of_ms(self._created_ms)
-        return Start(self._until, snapshot.sequence, self._families)
+        self._latest = self._until = self._written = start.timestamp
+
+    def make_durable(self) -> None:
+        make_durable(self._files, self._path)
 
     def store_base(self, upload: Upload) -> Created:
         with self._snapshot:
-            return upload_snapshot(upload, self._snapshot, self._identity, self._created_ms)
+            return upload_snapshot(upload, self._snapshot, self._seen)
 
     def check_base(self) -> None:
         free, capacity = disk_space(self._files, self._path)
@@ -208,6 +249,7 @@ class DirectoryTail:
         earlier = self._versions
         try:
             operations, stop = self._log.read(READ_BYTES)
+            stretches = self._read_stretches() if operations else None
             self._versions = self._manifest.read()  # after the log, so that it names every family that the log uses
         finally:
             self._check_directory()  # this also explains most errors
@@ -219,7 +261,7 @@ class DirectoryTail:
             raise Broken(Ending.REPLACED)
         # A repair may have lost older writes, and continue with the same sequences.
         database = read_identity(self._files, self._path, 0).database if self._versions is not earlier else 0
-        if database not in (0, self._identity.database):
+        if database not in (0, self._seen.identity.database):
             raise Broken(Ending.REPLACED)
         # A manifest that is ahead of the whole log reveals writes that have gone straight to the tables.
         if stop is Stop.HOLE or (is_current and earlier.last_sequence > self._log.sequence):
@@ -234,15 +276,23 @@ class DirectoryTail:
         if operations:
             header = BATCH_HEADER.pack(first_sequence, self._log.sequence - first_sequence + 1)
             entries.append(Entry(now, header + operations))
-        is_blurred = bool(entries) and physical_ms(now - self._until) > BLUR_MS_MAX
+        is_blurred = bool(entries) and (self._is_catching_up or physical_ms(now - self._until) > BLUR_MS_MAX)
         self._written = now if entries else self._written
 
         # 4. Claim the state up to now only if no earlier write can be missing.
         # If this process was held up, writes may have come between the read and the look at the clock.
         if not is_current or self._clocks.after_ms - began_ms > BLUR_MS_MAX / 2:
-            return Reading(entries, self._log.sequence, until=None, is_current=False, is_blurred=is_blurred)
-        self._until = now
-        return Reading(entries, self._log.sequence, until=now, is_current=True, is_blurred=is_blurred)
+            return Reading(
+                entries, self._log.sequence, until=None, is_current=False, is_blurred=is_blurred, stretches=stretches
+            )
+        self._until, self._is_catching_up = now, False
+        return Reading(
+            entries, self._log.sequence, until=now, is_current=True, is_blurred=is_blurred, stretches=stretches
+        )
+
+    def _read_stretches(self) -> tuple[Stretch, ...]:
+        sequence = self._log.sequence
+        return tuple(clipped(read_stretches(self._files, self._path, sequence, CHAINED_STRETCHES), sequence))
 
     def _tick(self) -> int:
         """Return the present time, which is later than every earlier result. Raises Broken if the clock was stepped.

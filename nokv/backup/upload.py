@@ -34,15 +34,16 @@ from nokv.backup.catalog import (
     source_tag,
 )
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
-from nokv.backup.history import RESTORE, Histories, Sighting
+from nokv.backup.history import CLOCK_STEP_MS, RESTORE, Histories
 from nokv.backup.listing import BACKUP_FILE, RUNS_FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
+from nokv.backup.placement import Sighting, place
 from nokv.backup.runs import RunKeys
 from nokv.backup.storage import Archived, Storage, holds, read_checked, write_once
 from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
 
-__all__ = ["Created", "Progress", "Say", "Upload", "process_space"]
+__all__ = ["Created", "Progress", "Say", "Upload", "has_exited", "owner_record", "process_space", "read_owner"]
 
 Say = Callable[[str], None]
 Progress = Callable[[int, int], None]
@@ -67,6 +68,35 @@ def process_space() -> str:
         with contextlib.suppress(OSError), open("/proc/sys/kernel/random/boot_id") as boot:
             return f"{boot.read().strip()} {os.readlink('/proc/self/ns/pid')}"
     return socket.gethostname()
+
+
+def owner_record(storage: Storage) -> bytes:
+    """Return the content of a marker by which another process can tell whether this one has exited."""
+    return json.dumps({"space": process_space(), "pid": os.getpid(), "repository": storage.identity}).encode()
+
+
+def read_owner(storage: Storage, path: str) -> dict[str, Any]:
+    """Return what a marker says about its process, or nothing if it is missing or torn."""
+    try:
+        owner = json.loads(b"".join(storage.read(path)))
+    except OSError, ValueError, Archived, Corruption:
+        return {}
+    return owner if isinstance(owner, dict) else {}
+
+
+def has_exited(storage: Storage, owner: dict[str, Any]) -> bool:
+    """Return True if the process of a marker is known to have ended, which is possible only on the same machine."""
+    # The process of a backup that is still arriving in a copy has ended too, but that backup may have committed.
+    if owner.get("space") != process_space() or owner.get("repository", storage.identity) != storage.identity:
+        return False
+    try:
+        if owner["pid"] > 0:
+            os.kill(owner["pid"], 0)  # Signal 0 only tests whether the process exists.
+    except ProcessLookupError:
+        return True
+    except OSError, KeyError, TypeError, OverflowError:  # a damaged marker, or another user's process
+        return False
+    return False
 
 
 class Upload:
@@ -115,8 +145,9 @@ class Upload:
         self._known: dict[str, BackupFile] = {}  # the files that may be shared, by their SHA-256
         self.catalog = earlier or Catalog()
         """The repository as it was before this backup."""
-        self.has_lost_writes = False
-        """A follower sets this if it has seen the source lose writes, which then begins a new history."""
+        self.lost_from = ""
+        """A follower sets this to the history whose writes it has seen the source lose. A new one begins then."""
+        self._clock_ahead_ms = 0
         self.read_position = 0
         """A follower sets this to the position that its earlier chains will reach once they are stored."""
         self._histories = Histories([])
@@ -136,9 +167,12 @@ class Upload:
 
     def begin(self) -> None:
         """Do what entering does, for a caller that removes a failed backup itself."""
-        owner = {"space": process_space(), "pid": os.getpid(), "repository": self._storage.identity}
-        self._write(STARTED, json.dumps(owner).encode())
+        self._write(STARTED, owner_record(self._storage))
+        now_ms = self._ports.clock.time_ms()
         self.catalog = read_catalog(self._storage, self.catalog)
+        if started := self.catalog.folders.get(self.id, {}).get(STARTED):
+            ahead_ms = now_ms - started.modified_ms  # A bucket dates its files only to the second.
+            self._clock_ahead_ms = ahead_ms if abs(ahead_ms) > 2 * CLOCK_STEP_MS else 0
         self._histories = read_histories(self._storage, self.catalog, self.catalog.sources().get(self._name, []))
         for backup in sorted(filter(self._may_share, self.catalog.backups), key=lambda backup: backup.id):
             self._known |= {file.sha256: file for file in backup.files}
@@ -210,9 +244,9 @@ class Upload:
         self._finish_all()
 
         # 1. Find its history.
-        seen = seen._replace(has_lost_writes=self.has_lost_writes, read_position=self.read_position)
-        seen = seen._replace(checksum=self._checksum if is_exact else 0)
-        history = self._histories.place(seen)
+        seen = seen._replace(lost_from=self.lost_from, read_position=self.read_position)
+        seen = seen._replace(checksum=self._checksum if is_exact else 0, clock_ahead_ms=self._clock_ahead_ms)
+        history = place(self._histories, seen)
 
         # 2. Store the list. It names the parent's list instead of the inherited files.
         links = () if self._parent_link is None else (self._parent_link,)

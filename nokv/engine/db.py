@@ -231,6 +231,7 @@ class DB(Core, DirectoryMapping):
                 lsm_options=lsm_options,
                 on_flush=self._on_flush,
                 log_type=self._log_type,
+                records_stretch=mode == STANDALONE and self._log_type is Wal,
             )
             self._background = background
             self._parts = background
@@ -847,6 +848,7 @@ class DB(Core, DirectoryMapping):
             self._write_checkpoint_of(self._versions, target)
 
     def _write_checkpoint_of(self, versions: VersionSet, target: str) -> None:
+        from nokv.engine.directory.ancestry import copy_stretches
         from nokv.engine.directory.checkpoint import write_checkpoint
 
         tables = [meta for level in versions.current.files() for meta in level]
@@ -855,6 +857,7 @@ class DB(Core, DirectoryMapping):
         files = self._files_for_copy(versions)
         sequence = versions.last_sequence
         write_checkpoint(files, self.path, target, tables, families, sequence, value_files, versions.database_id)
+        copy_stretches(self._files, self.path, files, absolute(files, target), sequence)
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. A copy begins at the state of its unpickling, and follows if this handle does."""

@@ -28,6 +28,7 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.background.timers import Timers
+from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -67,6 +68,7 @@ class Background:
         lsm_options: LsmOptions,
         on_flush: list[Callable[[], None]],
         log_type: type[Wal],
+        records_stretch: bool,
     ) -> None:
         self.access = access
         self.threads = [] if executor is not None else _own_threads()
@@ -78,12 +80,15 @@ class Background:
         self.prefaulter = Prefaulter(self.arena) if executor is None else None
         self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
         self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
+        self._recorder = (
+            Recorder(files, access.path, clock).look() if records_stretch and not options.wal_retainers else None
+        )
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
 
         # Create the parts, each after those that it calls. An *autonomous* directory cleans up and detects bulk loads
         # by itself. That needs working timers, and a log without other users such as Raft.
         self.timers = Timers(store, clock, executor)
-        sync_timer = self.timers.add(sync_action(self.wal, self.arena, options.sync_interval_ms / 1000))
+        sync_timer = self.timers.add(sync_action(self.wal, self.arena, options.sync_interval_ms / 1000, self._recorder))
         autonomous = self.timers.can_wait and not options.wal_retainers
         self._cleans_at_close = autonomous
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
@@ -130,6 +135,9 @@ class Background:
 
     def begin(self, store: WritableStore) -> None:
         """Start the work that the open has found. The store must be open and have its write port."""
+        if self._recorder is not None:
+            self._recorder.begin(store.sequence)
+            self._recorder.hold()
         if not self.wal.settled:  # sync what a killed process left, on the same schedule as new writes
             store._dirty = True
             self.writer.log_is_dirty(store)
@@ -197,6 +205,7 @@ class Background:
         """Replace the locks in the child of a fork."""
         self.versions.lock = self.access.manifest
         self.wal.forked()
+        self._release_stretch()
 
     # -- closing ------------------------------------------------------------------------------------------------------
     @property
@@ -215,6 +224,7 @@ class Background:
         Raise ReadOnly if unlogged writes are lost, or for a failed sync of which no caller has learned yet."""
         # True if some write has already raised the failure, so that this call need not.
         has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
+        self._end_stretch(store, is_final=True)
         self._finish(store)
         try:
             try:
@@ -241,10 +251,23 @@ class Background:
 
     def exit(self, store: WritableStore) -> None:
         """Leave on disk what a close would leave, and stay open. The threads have been stopped."""
+        self._end_stretch(store, is_final=False)
         self._finish(store)
         self.writer.sync_interval(store)
         if not self.access.refusal:
             self.wal.record_end()
+
+    def _end_stretch(self, store: WritableStore, *, is_final: bool) -> None:
+        """Record the end of this run's writes."""
+        if self._recorder is not None:
+            self._recorder.end(store.sequence, is_final=is_final)
+            if is_final:
+                self._release_stretch()
+
+    def _release_stretch(self) -> None:
+        recorder, self._recorder = self._recorder, None
+        if recorder is not None:
+            recorder.release()
 
     def _finish(self, store: WritableStore) -> None:
         """Do the last flush, and the last clean-up if one is due."""
@@ -259,6 +282,7 @@ class Background:
 
     def abandon(self) -> None:
         """Release the files of a database that was dropped without a close. With injected ports, nothing is synced."""
+        self._release_stretch()
         self.wal.close(sync=bool(self.threads) and not self.access.refusal)
         if self.prefaulter is not None:
             self.prefaulter.close()

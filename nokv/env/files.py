@@ -638,6 +638,16 @@ class OsFiles:
         inherit(fd, *self._place(path))
         return fd
 
+    def open_existing(self, path: str, flags: int) -> int:
+        """Return a descriptor of a file or a folder, which the caller closes."""
+        if flags & os.O_RDWR:
+            self._change(path)  # This raises if the directory's files have been replaced.
+        return self._open(path, flags)
+
+    def modified_ms(self, path: str) -> int:
+        """Return the Unix time in milliseconds at which a file was last written, rounded up."""
+        return self._stat(path).st_mtime_ns // 1_000_000 + 1
+
     def _open(self, path: str, flags: int, mode: int = 0o644) -> int:
         at, name = self._place(path)
         try:

@@ -1,7 +1,8 @@
-"""The fuzz targets for BACKUP.json, NOKV-HISTORY, the frames of a run, a follower's objects, and encryption."""
+"""The fuzz targets for BACKUP.json, a directory's history, a run's frames, a follower's objects, and encryption."""
 
 import json
 import zlib
+from itertools import pairwise
 
 import zstandard
 
@@ -12,6 +13,7 @@ from nokv.backup.chain import Entry, decode_changes, encode_changes
 from nokv.backup.frames import decode_frame, encode_frame
 from nokv.backup.history import Histories, History, Tip
 from nokv.backup.listing import Backup, BackupFile, Fork, Lineage, decode_backup, encode_backup
+from nokv.engine.directory.ancestry import Stretch, clipped, decode_stretches, encode_stretch
 from nokv.engine.directory.contents import HISTORY_MAGIC
 from nokv.engine.directory.history import Branch, Identity, decode_identity, encode_identity
 from nokv.env.whole import json_checksum
@@ -20,7 +22,9 @@ from tests.fuzz.target import Target, put32, seal_tail
 ID = "20260301T143000000Z-abcd0123"
 FILES = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64) for name in ("CURRENT", "000004.sst"))
 RUN = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64, "etag/7") for name in ("run00.json", "run01.digests"))
-HISTORY = Lineage("b", 7, "host:/data", 3, 9, 1, 1, 0, (Fork("restore", "a", 6, 4, 8, 1, {"a": 5}, ["a"]),), 77)
+STRETCHES = Stretch(11, 0, 2, 5), Stretch(12, 2, 3)
+FORK = Fork("restore", "a", 6, 4, 8, 1, {"a": 5}, ["a"], True, 1, 2)
+HISTORY = Lineage("b", 7, "host:/data", 3, 9, 1, 1, 0, (FORK,), 77, STRETCHES, 1, -3000)
 BACKUPS = [
     Backup(ID, 1, "directory", FILES, name="host:/data", sequence=9, private=False, format=3),
     Backup(ID, 1, "cluster", FILES[:1], timestamp=5 << 18, digest="00ff", keys=3, name="c1", format=3),
@@ -78,6 +82,24 @@ def identities():
     return Target(corpus, parse_identity, (2, 200, 6400), None, seal_identity)
 
 
+def stretches():
+    size = len(encode_stretch(STRETCHES[0]))
+
+    def parse_stretches(data):
+        records = decode_stretches(bytes(data))
+        for number, record in enumerate(records):
+            assert record is None or encode_stretch(record) == data[number * size : (number + 1) * size]
+        kept = clipped([record for record in records if record is not None], 1 << 40)
+        assert all(one.start < one.end <= later.start for one, later in pairwise(kept))
+
+    def seal_stretches(data):
+        for end in range(size, len(data) + 1, size):
+            put32(data, end - 4, crc32c(data[end - size : end - 4]))
+
+    corpus = [b"".join(map(encode_stretch, [*STRETCHES, Stretch(13, 3, 3, 0, True)]))]
+    return Target(corpus, parse_stretches, (2, 200, 6400), None, seal_stretches)
+
+
 def parse_frame(data):
     keys, items, end = decode_frame(bytes(data), 0, "run00.blocks")
     assert keys == sorted(keys) and len(keys) == len(items) and end <= len(data)
@@ -131,7 +153,9 @@ def changes():
     batch = WriteBatch()
     batch.put(b"key", b"value", 16, expires_at_ms=5)
     batch.delete_range(b"a", b"b")
-    packed = encode_changes(CHANGES_PATH, 1, 3, [Entry(0, {"plain": 0, "more": 16}), Entry(9, batch.payload(2))])
+    packed = encode_changes(
+        CHANGES_PATH, 1, 3, [Entry(0, {"plain": 0, "more": 16}), Entry(9, batch.payload(2))], STRETCHES[:1]
+    )
     # The same with a frame that is not compressed, so that a changed byte reaches the entries.
     body = zstandard.decompress(packed[BODY_AT:])
     frame = zstandard.FRAME_HEADER + bytes([0x20, len(body)]) + (len(body) << 3 | 1).to_bytes(3, "little") + body

@@ -606,6 +606,7 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "range_record": family_parsers.range_records,
     "backup_list": backup_lists.lists,
     "history": backup_lists.identities,
+    "ancestry": backup_lists.stretches,
     "backup_frame": backup_lists.frames,
     "backup_changes": backup_lists.changes,
     "backup_key": backup_lists.key_objects,

@@ -1,37 +1,45 @@
 """Simulates followers of real directories on up to three machines, which share one bucket and one source name.
 
-The machines lose power, return, are restored from the bucket, and have clocks that step. The bucket is slow, is down,
-or fails after it has stored an object. Every write makes a state with a number of its own, so a restored directory
-shows which state it is. Three promises are checked:
+The machines lose power, return, are restored from the bucket, and have clocks that step. Their directories are copied,
+moved, imaged, and replaced by older files. The bucket is slow, is down, or fails after it has stored an object. Every
+write makes a state with a number of its own, so a restored directory shows which state it is. The promises are:
 
 - A restore for a time gives a state that a machine had when its clock showed that time, or refuses.
 - A restore of the newest state lacks no stored write, unless that was lost or knowingly left behind, or refuses.
+- The hint of a refusal leads to a restore, and the prune that it recommends keeps each time that a kept history lists.
 - Once the faults have ended, every follower stores its last state.
 """
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import random
+import re
 import shutil
 import tempfile
-import time
 import zlib
 from collections import Counter
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import nokv
-from nokv.backup import recording, tail
+from nokv.backup import history, recording, tail
 from nokv.backup.background import Ports
-from nokv.backup.catalog import read_catalog
+from nokv.backup.catalog import read_catalog, read_histories
 from nokv.backup.chain import Ending, end_of_ms
 from nokv.backup.follow import Follower, follow_directory
 from nokv.backup.history import Histories
 from nokv.backup.prune import prune
+from nokv.backup.replay import line_spans
 from nokv.backup.restore import restore
 from nokv.backup.storage import Stored
+from nokv.backup.times import parse_timestamp
+from nokv.env.files import OsFiles
 from nokv.errors import NotAllowed, NotFound, PreconditionFailed, Unavailable
 from nokv.testing.clock import FakeClock
 from tests.sim.values import SimReport, Violation
@@ -40,14 +48,15 @@ TICK_MS = 250
 TICKS = 70
 LATE_MS = 1000 + TICK_MS  # a write may count as this much later than it was
 MACHINES_MAX = 3
-OPTIONS = {"wal_segment_bytes": 1 << 16, "block_cache_bytes": 0}
+OPTIONS = {"wal_segment_bytes": 1 << 16, "block_cache_bytes": 0, "durability": "process"}
+BEGIN_MS = 1_700_000_000_000
 
 
 class MemoryBucket:
     name = identity = "bucket"
 
-    def __init__(self):
-        self.objects = {}
+    def __init__(self, now_ms):
+        self.objects, self.now_ms = {}, now_ms
 
     def list(self, folder=""):
         paths = (p for p in sorted(self.objects) if (p.startswith(f"{folder}/") if folder else p[0].isdigit()))
@@ -65,7 +74,7 @@ class MemoryBucket:
         return str(zlib.crc32(next(self.read(path))))
 
     def write(self, path, data, *, private):
-        self.objects[path] = bytes(data), time.time_ns() // 10**6
+        self.objects[path] = bytes(data), self.now_ms()
 
     def delete(self, path):
         self.objects.pop(path, None)
@@ -75,7 +84,7 @@ class Link(MemoryBucket):
     """The bucket as the followers reach it."""
 
     def __init__(self, sim):
-        self.objects, self.sim = sim.bucket.objects, sim
+        self.objects, self.now_ms, self.sim = sim.bucket.objects, sim.true_ms, sim
 
     def list(self, folder=""):
         if self.sim.is_bucket_down:
@@ -101,6 +110,7 @@ class State:
     parent: int | None
     left_behind: int = 0  # the states below this number were there when an ancestor was restored
     is_lost: bool = False  # nothing promises that the newest state includes it
+    written_ms: int = 0  # by the clock of its machine
 
 
 @dataclass(slots=True)
@@ -113,7 +123,13 @@ class Machine:
     follower: Follower | None = None
     jobs: list = field(default_factory=list)
     synced: tuple[int, dict[str, bytes]] = (0, {})
-    """The state and the log that a power cut leaves."""
+    """The state and the files that a power cut leaves."""
+    older: tuple[int, dict[str, bytes]] = (0, {})
+    """The state and the files that an operator may put back."""
+    inode: int = 0
+    location: str = ""
+    changed_ms: int = 0  # the time of its files
+    process: int = 0  # the number of its follower
     paused_until: int = 0
     is_busy: bool = True
     is_unproven: bool = False
@@ -135,20 +151,66 @@ def _at_once(work):
 class BackupSim:
     def __init__(self, seed):
         self.seed, self.rng = seed, random.Random(seed)
-        self.bucket, self.faults = MemoryBucket(), Counter()
+        self.bucket, self.faults = MemoryBucket(self.true_ms), Counter()
         self.returned_to = Counter()  # as `State.left_behind`, for a restored machine that has lost all its own writes
         self.is_write_once = self.rng.random() < 0.3
         self.lost_answers = self.rng.choice([0, 0, 0.02, 0.1])
         self.keep_s = self.rng.choice([0, 8, 3600])
         self.tick = self.down_until = self.slow_until = self.checked = self.trace = 0
         self.states, self.stored, self.machines = [State({}, None)], set(), []
+        self.processes, self.exited, self.stepping = 0, set(), None
+        self.restored_ms = []  # the times of the restores that have founded a machine
+        self.is_forked = False  # something has happened after which a restore may refuse
+        self.said, self.refusal = [], None  # of the last restore
+
+    def true_ms(self):
+        return BEGIN_MS + self.tick * TICK_MS
+
+    @contextlib.contextmanager
+    def simulated_system(self):
+        """Replace what the system says about times, processes and folders, and its syncs of a follower."""
+
+        def machine_at(path):
+            return next((machine for machine in self.machines if str(machine.path) == str(path)), None)
+
+        def identity(files, path, real=OsFiles.identity):
+            machine = machine_at(path.removesuffix("/wal")) if path.endswith("/wal") else None
+            return real(files, path) if machine is None else (0, machine.inode, 1, 0, 0)
+
+        def changed_ms(_files, path):
+            return machine.changed_ms if (machine := machine_at(path)) else 0
+
+        def owner_record(_storage):
+            return json.dumps({"process": self.stepping.process}).encode()
+
+        def make_durable(_files, path):
+            self.sync(machine_at(path))
+
+        replacements = {
+            "nokv.env.files.OsFiles.identity": identity,
+            "nokv.engine.directory.history.location_of": lambda path: machine_at(path).location,
+            "nokv.engine.directory.ancestry.changed_ms": changed_ms,
+            "nokv.backup.create.changed_ms": changed_ms,
+            "nokv.backup.create.make_durable": make_durable,
+            "nokv.backup.tail.make_durable": make_durable,
+            "nokv.backup.replay._now_ms": self.true_ms,
+            "nokv.backup.prune.time": SimpleNamespace(time=lambda: self.true_ms() / 1000),
+            "nokv.backup.upload.owner_record": owner_record,
+            "nokv.backup.resuming.owner_record": owner_record,
+            "nokv.backup.resuming.has_exited": lambda _storage, owner: owner.get("process") in self.exited,
+        }
+        with contextlib.ExitStack() as stack:
+            for name, replacement in replacements.items():
+                stack.enter_context(mock.patch(name, replacement))
+            yield
 
     @property
     def is_bucket_down(self):
         return self.tick < self.down_until
 
     def run(self):
-        with tempfile.TemporaryDirectory(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as folder:
+        parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+        with tempfile.TemporaryDirectory(dir=parent) as folder, self.simulated_system():
             self.folder = Path(folder)
             try:
                 self.boot(self.add_machine(self.folder / "0", state=0))
@@ -165,13 +227,17 @@ class BackupSim:
 
     # -- machines -----------------------------------------------------------------------------------------------------
     def add_machine(self, path, state):
-        true_ms = 1_700_000_000_000 + self.tick * TICK_MS
-        self.machines.append(machine := Machine(path, FakeClock(time_ms=true_ms), state))
+        self.machines.append(machine := Machine(path, FakeClock(time_ms=self.true_ms()), state))
+        machine.inode, machine.location = len(self.machines), f"host:/{path.name}"
         return machine
 
+    def open(self, machine):
+        machine.db = nokv.open(machine.path, clock=machine.clock, **OPTIONS)
+
     def boot(self, machine):
-        machine.db = nokv.open(machine.path, **OPTIONS)
+        self.open(machine)
         self.sync(machine)
+        machine.older = machine.synced
         self.follow(machine)
 
     def follow(self, machine):
@@ -185,6 +251,7 @@ class BackupSim:
                 machine.last_base = line.split()[-1]
                 machine.is_unproven &= machine.follower._announced.began_s * 1000 <= machine.lost_ms
 
+        machine.process = self.processes = self.processes + 1
         ports = Ports(machine.clock, start, _at_once)
         machine.follower = follow_directory(
             machine.path, Link(self), keep_s=self.keep_s, source="shop", say=say, ports=ports
@@ -192,6 +259,7 @@ class BackupSim:
 
     def kill_follower(self, machine):
         if machine.follower is not None:
+            self.exited.add(machine.process)
             machine.follower.close()
             for _, _, future in machine.jobs:
                 future.cancel()
@@ -206,17 +274,21 @@ class BackupSim:
     def sync(self, machine):
         machine.synced = machine.state, {path: path.read_bytes() for path in machine.path.rglob("*") if path.is_file()}
 
-    def lose_writes(self, machine):
-        """Put the files back as they were at the last sync. Those that remain keep their inodes."""
+    def lose_writes(self, machine, *, is_power_cut):
+        """Put the files back as they were at the last sync, or at the boot. Those that remain keep their inodes."""
         machine.db.close()
         machine.db = None
-        state, files = machine.synced
+        state, files = machine.synced = machine.synced if is_power_cut else machine.older
         for path in [path for path in machine.path.rglob("*") if path.is_file() and path not in files]:
             path.unlink()
         for path, data in files.items():
             with open(path, "r+b" if path.exists() else "wb") as file:
                 file.write(data)
                 file.truncate()
+        if is_power_cut:  # It takes no write that the bucket has, so nothing is excused.
+            machine.state = state
+            return
+        self.is_forked = True
         if machine.state != state:
             machine.is_unproven = True
             self.returned_to[state] = max(self.returned_to[state], machine.left_behind)
@@ -231,6 +303,7 @@ class BackupSim:
         machine.db.put_many(rows)
         self.states.append(State(old.rows | rows, machine.state, max(old.left_behind, machine.left_behind)))
         self.states[-1].is_lost = machine.is_unproven
+        self.states[-1].written_ms = machine.changed_ms = machine.clock.time_ms()
         machine.state = number
 
     def disturb(self):
@@ -239,7 +312,8 @@ class BackupSim:
             fault = "return" if rng.random() < 0.15 else ""
         else:
             faults = ["power cut", "recovery", "restart", "pause", "clock", "slow", "down", "sync", "idle", "restore"]
-            fault = rng.choice([*faults, "restore", "sync"]) if rng.random() < 0.13 else ""
+            faults += ["restore", "restart", "reopen", "reopen", "copy", "image", "move", "hint"]
+            fault = rng.choice(faults) if rng.random() < 0.18 else ""
         if not fault:
             return
         self.faults[fault] += 1
@@ -249,10 +323,16 @@ class BackupSim:
             self.boot(machine)
         elif fault == "power cut":
             self.kill_follower(machine)
-            self.lose_writes(machine)
+            self.lose_writes(machine, is_power_cut=True)
         elif fault == "recovery":  # The follower runs on, beside a source that has gone back.
-            self.lose_writes(machine)
-            machine.db = nokv.open(machine.path, **OPTIONS)
+            self.lose_writes(machine, is_power_cut=False)
+            self.open(machine)
+        elif fault == "reopen":
+            self.reopen(machine)
+        elif fault == "move":
+            self.move(machine)
+        elif fault == "hint":
+            self.settle_rivals()
         elif fault == "restart":
             self.kill_follower(machine)
             self.follow(machine)
@@ -269,7 +349,40 @@ class BackupSim:
         elif fault == "idle":
             machine.is_busy = not machine.is_busy
         elif len(self.machines) < MACHINES_MAX:
-            self.fail_over(machine)
+            self.is_forked = True
+            self.fail_over(machine) if fault == "restore" else self.copy(machine, is_image=fault == "image")
+
+    def reopen(self, machine):
+        machine.db.close()
+        self.sync(machine)
+        self.open(machine)
+
+    def move(self, machine):
+        self.halt(machine)
+        old, machine.path = machine.path, self.folder / f"moved-{self.tick}"
+        shutil.copytree(old, machine.path)
+        shutil.rmtree(old)
+        machine.inode, machine.location = 100 + self.tick, f"host:/{machine.path.name}"
+        self.boot(machine)
+
+    def copy(self, machine, *, is_image):
+        """Start another machine on a copy of a closed directory, or on an image of a running machine's disk."""
+        copy = self.add_machine(self.folder / str(len(self.machines)), machine.state)
+        copy.left_behind, copy.changed_ms, copy.is_unproven = (
+            machine.left_behind,
+            machine.changed_ms,
+            machine.is_unproven,
+        )
+        if is_image:
+            copy.inode, copy.location = machine.inode, self.rng.choice([machine.location, copy.location])
+        else:
+            machine.db.close()
+        shutil.copytree(machine.path, copy.path)
+        if not is_image:
+            self.sync(machine)
+            self.open(machine)
+        copy.is_busy = self.rng.random() < 0.8
+        self.boot(copy)
 
     def fail_over(self, machine):
         """Restore onto another machine: after the loss of this one, or as a drill beside it."""
@@ -280,6 +393,7 @@ class BackupSim:
         at_ms = self.rng.choice(machine.seen)[1] if machine.seen and self.rng.random() < 0.25 else None
         if (state := self.check_newest(path) if at_ms is None else self.check_time(at_ms, path)) is not None:
             restored = self.add_machine(path, state)
+            self.restored_ms.append(self.true_ms())
             restored.left_behind, restored.is_busy = len(self.states), self.rng.random() < 0.8
             self.boot(restored)
 
@@ -296,6 +410,7 @@ class BackupSim:
                 self.step(machine)
 
     def step(self, machine):
+        self.stepping = machine
         for job in [job for job in machine.jobs if job[0] <= self.tick]:
             machine.jobs.remove(job)
             _, work, future = job
@@ -323,9 +438,11 @@ class BackupSim:
     def restored(self, path=None, **options):
         """Return the number of the state that a restore gives, or None if it refuses."""
         target = path or self.folder / "check"
+        self.said = []
         try:
-            restore(self.bucket, target, **options)
-        except NotFound, PreconditionFailed:
+            restore(self.bucket, target, say=self.said.append, **options)
+        except (NotFound, PreconditionFailed) as error:
+            self.refusal = error
             self.faults["refusal"] += 1
             return None
         with nokv.open(target, read_only=True, block_cache_bytes=0) as db:
@@ -349,9 +466,12 @@ class BackupSim:
             included = set(self.ancestors(state))
             left_behind = max(self.states[state].left_behind, self.returned_to[state])
             for other in self.stored - included:
-                if other >= left_behind and not self.states[other].is_lost:
+                # A clock that was set back may date a write before a restore. A warning has to name it then.
+                seems_earlier = self.states[other].written_ms <= max(self.restored_ms, default=0)
+                is_named = any("left behind" in line for line in self.said)
+                if other >= left_behind and not self.states[other].is_lost and not (seems_earlier and is_named):
                     raise Violation(f"a restore gives state {state}, which lacks the stored write {other}")
-        elif self.stored and len(self.machines) == 1:
+        elif self.stored and not self.is_forked:
             raise Violation("a restore refuses, although only one database has ever been followed")
         return state
 
@@ -362,16 +482,65 @@ class BackupSim:
             raise Violation(f"a restore gives state {state} for {at_ms}, a time at which no machine had it")
         return state
 
+    def follow_hint(self, at_ms):
+        """Do what the refusal of a time recommends."""
+        hint = self.refusal.hint
+        if "--backup" in hint and "twice" in str(self.refusal):
+            for backup_id in re.findall(r"--backup (\S+)", hint):
+                if self.restored(backup_id=backup_id, at=end_of_ms(at_ms)) is None:
+                    raise Violation(f"the hint {hint!r} leads to {self.refusal}")
+        for text in re.findall(r"--at (\S+)", hint):
+            # A further refusal is right only if the user has a choice to make.
+            if self.restored(at=parse_timestamp(text)) is None and not isinstance(self.refusal, PreconditionFailed):
+                raise Violation(f"the hint {hint!r} leads to {self.refusal}")
+
+    def listed_times(self, history_id):
+        catalog = read_catalog(self.bucket)
+        histories = read_histories(self.bucket, catalog, catalog.backups)
+        return line_spans(self.bucket, catalog, histories, histories.get(history_id))
+
+    def settle_rivals(self):
+        """Choose one of the histories that a refusal names, and remove the others as its hint says."""
+        while self.restored() is None and len(rivals := re.findall(r"history (\w+) \(", str(self.refusal))) > 1:
+            self.faults["prune of a rival"] += 1
+            kept = rivals.pop(self.rng.randrange(len(rivals)))
+            state, times = self.restored(history=kept), self.listed_times(kept)
+            if state is None:
+                raise Violation(f"history {kept} cannot be chosen: {self.refusal}")
+            followed = [machine for machine in self.machines if machine.follower is not None]
+            for machine in followed:  # The guide says to stop the backups first.
+                self.kill_follower(machine)
+            for other in rivals:
+                prune(self.bucket, history=other)
+            for machine in followed:
+                self.follow(machine)
+            left = self.listed_times(kept)
+            for span in times:
+                if not any(one.since <= span.since and span.until <= one.until for one in left):
+                    raise Violation(f"the prune of {rivals} has taken {span} from history {kept}")
+            if self.restored(history=kept) != state:
+                raise Violation(f"the prune of {rivals} has changed history {kept}")
+            if self.restored() is None and set(rivals) & set(re.findall(r"history (\w+) \(", str(self.refusal))):
+                raise Violation(f"the prune of {rivals} has not helped: {self.refusal}")
+            for other in set(range(len(self.states))).difference(self.ancestors(state)):
+                self.states[other].is_lost = True
+            self.stored = set(self.ancestors(state)) & self.stored
+
     def check_end(self):
         times = [ms for machine in self.machines for _, ms, _ in machine.seen]
         for at_ms in [*self.rng.sample(times, 2), self.rng.randrange(min(times), max(times) + 1)]:
-            self.check_time(at_ms)
-        known = {backup.id: backup for backup in read_catalog(self.bucket).backups}
+            if self.check_time(at_ms) is None:
+                self.follow_hint(at_ms)
+        catalog = read_catalog(self.bucket)
+        histories = read_histories(self.bucket, catalog, catalog.backups)
+        known = {backup.id: backup for one in histories.all for backup in one.backups}
         for machine in self.machines:
             if machine.db is not None and machine.last_base in known:
                 state = self.restored(history=known[machine.last_base].history_id)
-                if state != machine.state:
+                # A copy may have gone on from its last state.
+                if machine.state not in (self.ancestors(state) if self.is_forked else [state]):
                     raise Violation(f"a follower has ended at state {machine.state}, but its history gives {state}")
+        self.settle_rivals()
         if known:
             prune(self.bucket, keep_last=1)
         self.check_newest()
@@ -391,6 +560,8 @@ def _without_jumps(original):
 
 BACKUP_MUTANTS = {
     "the_last_backup_is_the_newest": ((Histories, "current", lambda _: lambda self: self.all[-1:]),),
+    "copies_never_part": ((history, "have_parted", lambda _: lambda ours, theirs: False),),
+    "a_prune_takes_the_shared_past": ((Histories, "needed_by_others", lambda _: lambda self, one: []),),
     "a_chain_claims_skipped_time": ((tail.DirectoryTail, "_tick", _without_jumps),),
     "a_chain_outlives_lost_writes": ((tail.LogTail, "_is_anchored", lambda _: lambda self: True),),
     "a_refused_repeat_is_an_error": (

@@ -55,6 +55,8 @@ CACHE_ONLY = "NOKV-CACHE-ONLY"  # cache_only.py
 CACHE_ONLY_MAGIC = b"NoKV caches only 1\n"
 HISTORY_FILE = "NOKV-HISTORY"  # docs/internals/formats/history.md
 HISTORY_MAGIC = b"NoKV history\n"
+ANCESTRY_FILE = "NOKV-ANCESTRY"  # docs/internals/formats/ancestry.md
+ANCESTRY_MAGIC = b"NoKV ancestry 1\n"
 CLUSTER_DESCRIPTION, CLUSTER_LOCK = "cluster.json", "cluster.lock"  # the files that mark the folder of a cluster
 DESCRIPTION_BYTES_MAX = 64 << 10  # only this much of a description is searched for its fields
 DAMAGED_BYTES_MAX = 2  # a file still resembles one of ours if this many bytes of its magic differ
@@ -66,6 +68,7 @@ FIXED_NAMES = {
     CACHE_LABEL: CACHE_LABEL_MAGIC,
     CACHE_ONLY: CACHE_ONLY_MAGIC,
     HISTORY_FILE: HISTORY_MAGIC,
+    ANCESTRY_FILE: ANCESTRY_MAGIC,
 }
 SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the endings of stores that are one file, in any case
 FILES_MAX = 100  # maximum number of such files that are examined

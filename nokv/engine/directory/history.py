@@ -24,6 +24,7 @@ from nokv.errors import Corruption
 
 __all__ = [
     "HISTORY_FILE",
+    "RESTORED_MS",
     "Branch",
     "Identity",
     "begin_history",
@@ -37,6 +38,7 @@ __all__ = [
 
 FORMAT = 1
 RECORD_BYTES_MAX = 1 << 20
+RESTORED_MS = "time_ms"  # in `Branch.known`, the Unix time at which a restore has read the repository
 BRANCHES_MAX = 16  # beyond this, the oldest branch is forgotten
 
 
@@ -59,7 +61,7 @@ class Identity(NamedTuple):
     branches: tuple[Branch, ...] = ()  # oldest first
     location: str = ""
     incarnation: int = 0
-    """Changes when the database is copied or recovered. It only ever causes a new history, never a refusal to store."""
+    """The inode of a directory's log, or about the number of a cluster's recoveries."""
     position: int = 0
 
     def branched(self, branch: Branch) -> Identity:

@@ -25,10 +25,12 @@ from collections.abc import Callable, Iterator
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown, overwrite_in_place
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
+from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.directory.checks import LOCK_FILE
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
 from nokv.engine.directory.lock_owner import refusal
 from nokv.engine.shared.orphans import reap_helpers
+from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles, is_linked_lock
 from nokv.env.locks import collector_paused
 from nokv.env.ownership import in_the_way
@@ -429,9 +431,18 @@ class Folder:
                 if has_gate:
                     is_last = self._lock_alone(".", FOLDER, locks) and self._lock_alone(LOCK_FILE, os.O_RDWR, locks)
                     if is_last:
+                        self._end_stretch()
                         self._empty()
                     self._remove_if_empty()
             self.page.descriptor.close()
+
+    def _end_stretch(self) -> None:
+        """Record the end of the members' writes, unless the control page may be wrong about it."""
+        page = self.page
+        if self.has_left or self.has_lost_page or self.is_removed or page[Word.FAILED]:
+            return
+        if page[Word.SEGMENT] and page[Word.END] == page[Word.PENDING]:
+            Recorder(self._files, self.path, SystemClock()).end(page[Word.SEQUENCE])
 
     def _lock_alone(self, name: str, flags: int, locks: contextlib.ExitStack) -> bool:
         """Lock a file until `locks` is closed. Return False if another process has locked it."""

@@ -24,6 +24,7 @@ from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.access import lacks_space
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.db import DB, _open_databases
+from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
@@ -109,12 +110,15 @@ class Maintainer:
             undo.callback(self._open_ended.set)
 
             # 3. Recover, and lend the log to the members again.
+            recorder = None if page[Word.SEGMENT] else Recorder(setup.files, setup.path, setup.clock).look()
             self._engine = engine = _open_engine(setup)
             undo.callback(engine.close)
             self._wal = engine._wal
             self._has_inherited_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
             page[Word.FAILED] = 0
             self._wal.is_watched = partial(page.descriptor.is_marked, WATCHING_BYTE)
+            if recorder is not None:  # No member has opened the log yet.
+                recorder.begin(max(engine.sequence, self._wal.found_sequence))
             self._wal.attach(page, engine.sequence)
             self._is_open = True
             undo.pop_all()

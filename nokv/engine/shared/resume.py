@@ -17,6 +17,7 @@ from typing import cast
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.controlpage import ControlPage
+from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITY_SYNC
 from nokv.engine.shared.arguments import Setup
@@ -48,9 +49,10 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
 
 def _open_log(setup: Setup, page: ControlPage) -> bool:
     """Open the log for the first member, while no member appends. Return True if the log is long."""
-    recovery = _Recovery(setup)
+    recovery, recorder = _Recovery(setup), Recorder(setup.files, setup.path, setup.clock).look()
     try:
         wal = recovery.run()
+        recorder.begin(recovery.sequence)
         wal.record_end()  # the last writer may have been killed, and a member that only reads records nothing
         _allow_appends(page, wal, recovery.sequence)
         return recovery.is_long(wal, coming_bytes=0)

@@ -50,6 +50,7 @@ _LINK = struct.Struct("<QQ")  # previous number, previous end
 LINK_RECORD_BYTES = HEADER_SIZE + _LINK.size
 SEGMENT_SUFFIX = ".wal"
 FREE_SUFFIX = ".free"
+WITNESS_NAME = "000000000000.free"  # an empty file of directory/ancestry.py
 SMALL_BYTES = 512 << 10  # a segment up to this size is scanned whole, see `_data_end`
 NUMBER_DIGITS = 10  # in the name of a segment
 
@@ -283,7 +284,7 @@ def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFil
         number = segment_number(name)
         path = f"{directory}/{name}"
         if number is None:
-            if name != END_NAME and is_log_file(files, path):
+            if name not in (END_NAME, WITNESS_NAME) and is_log_file(files, path):
                 log.free.append(path)
             continue
         log.highest_number = max(log.highest_number, number)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from functools import partial
 
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv.engine.background.timers import TimedAction
+from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.wal import Wal
 from nokv.errors import Closed, ReadOnly
 
@@ -21,6 +21,12 @@ def sync_interval(store: WritableStore, wal: Wal) -> None:
         wal.sync(background=True)
 
 
-def sync_action(wal: Wal, arena: ArenaPool, interval_s: float) -> TimedAction:
+def sync_action(wal: Wal, arena: ArenaPool, interval_s: float, recorder: Recorder | None = None) -> TimedAction:
     """Return the action of the timer that writers start. When they pause, it returns spare memory to the system."""
-    return TimedAction("nokv-sync", interval_s, partial(sync_interval, wal=wal), urgent=True, on_idle=arena.trim)
+
+    def sync(store: WritableStore) -> None:
+        if recorder is not None:
+            recorder.note(store.sequence)
+        sync_interval(store, wal)
+
+    return TimedAction("nokv-sync", interval_s, sync, urgent=True, on_idle=arena.trim)

@@ -72,6 +72,7 @@ BY_SCENARIO = {
     ],
 }
 
+ANCESTRY = "tests/unit/engine/test_ancestry.py"
 RARE = "tests/crash/syncs/test_rare_syncs.py"
 RETENTION = "tests/crash/test_log_retention.py"
 WAL = "tests/unit/engine/test_wal.py"
@@ -107,6 +108,11 @@ BY_TEST = {
     ),
     "cluster/metaroot/checkpoints.py:CheckpointFiles.set_aside:1": (
         f"{RARE}::test_the_checkpoints_of_a_discarded_log_stay_aside"
+    ),
+    "engine/directory/ancestry.py:_List.write_from:1": f"{ANCESTRY}::test_only_an_open_after_a_crash_syncs_the_list",
+    **dict.fromkeys(
+        (f"engine/directory/ancestry.py:make_durable:{number}" for number in (1, 2, 3)),
+        f"{ANCESTRY}::test_a_backup_syncs_what_it_stores",
     ),
     "admin/promotion/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
     "cluster/raftstore/topology/snapshots.py:Staging._open_tables:1": (

@@ -404,26 +404,20 @@ def test_a_follower_that_cannot_store_lets_the_cluster_collect_its_garbage(tmp_p
             restored(bucket, unknown)
 
 
-def test_stores_that_report_no_expiry_times_are_refused(tmp_path, monkeypatch):
-    def old(*words):
-        program = environment_of("0.8.0") / "bin" / "nokv"
-        subprocess.run([program, "cluster", *words, "--db", "c"], cwd=tmp_path, check=True, capture_output=True)
-
-    hurry(monkeypatch)
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    old("up", "--detach", "--stores", "1", "--meta-roots", "1")
-    try:
-        addresses = LocalCluster.load(tmp_path / "c").coordinator_addresses
-        with (
-            pytest.raises(nokv.NotSupported, match="expiry times"),
-            following(addresses, tmp_path / "place", start=follow_cluster) as running,
-            nokv.connect(addresses, timeout_s=60) as db,
-        ):
-            db.put(b"key", b"value", ttl_ms=HOUR_MS)
-            until(running.result.done)
-    finally:
-        old("down")
-    assert all(expires_ms for _, _, expires_ms in restored(tmp_path / "place")["plain"])  # a last base may have the key
+def test_a_follower_of_a_cluster_that_restarts_leaves_no_gap(local, tmp_path):
+    place, log, moments = tmp_path / "place", tmp_path / "log", []
+    with nokv.connect(local.coordinator_addresses, timeout_s=60) as db:
+        moments.append(db.timestamp())  # The cluster keeps the changes from here on, however slow a start is.
+        for number, is_killed in enumerate([False, True, False]):
+            db.put(b"restart", b"%d" % number)
+            moments.append(db.timestamp())
+            with follower(place, local.directory, log) as process:
+                if is_killed:
+                    process.kill()
+        db.delete(b"restart")
+    assert len(json.loads(ok("backup", "list", place, "--json"))["backups"]) == 1, log.read_text()
+    for value, at in zip((b"1", b"2"), moments[2:], strict=True):
+        assert (b"restart", value, None) in restored(place, at)["plain"]
 
 
 def test_one_history_from_a_directory_through_a_recovery_and_back(tmp_path):
@@ -467,9 +461,7 @@ def test_one_history_from_a_directory_through_a_recovery_and_back(tmp_path):
 def test_a_follower_of_the_previous_release_is_upgraded_in_its_chain(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     data, place, log = tmp_path / "data", tmp_path / "place", tmp_path / "old.log"
-    programs = environment_of("0.9.0") / "bin"
-    # A database that this release creates has an id, and never continues the backups without one.
-    subprocess.run([programs / "python", "-c", "import nokv; nokv.open('data').close()"], cwd=tmp_path, check=True)
+    programs = environment_of("0.10.0") / "bin"
     words = [programs / "nokv", "backup", "follow", place, "--db", data, "--source", "shop"]
     with nokv.open(data) as db, open(log, "w") as errors, subprocess.Popen(words, stderr=errors, cwd=tmp_path) as old:
         try:
@@ -484,6 +476,35 @@ def test_a_follower_of_the_previous_release_is_upgraded_in_its_chain(tmp_path, m
             db.put(b"after", b"1")
         ok("backup", "prune", place, "--keep-last", 1)
         assert restored(place) == content(db) and "warning" not in (tmp_path / "log").read_text()
+        assert len(json.loads(ok("backup", "list", place, "--json"))["histories"]) == 1
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_the_writes_of_the_previous_release_are_not_taken_for_those_of_a_stretch(tmp_path, monkeypatch, shared):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    monkeypatch.chdir(tmp_path)
+
+    def write_with_previous(path, count):
+        program = f"import nokv\nwith nokv.open({path!r}, shared={shared}) as db:\n"
+        program += f"    for _ in range({count}): db.put(b'key', {path.encode()!r})"
+        subprocess.run([environment_of("0.10.0") / "bin/python", "-c", program], check=True)
+
+    def back_up(path):
+        return json.loads(ok("backup", "create", "place", "--db", path, "--source", "shop", "--json"))["history"]
+
+    with nokv.open("data", shared=shared) as db:
+        db.put(b"key", b"first", sync=True)
+        shutil.copytree("data", "image", ignore=shutil.ignore_patterns("socket"))
+        if shared:
+            write_with_previous("data", 1)
+        db.put(b"key", b"second")
+    first = back_up("data")
+    write_with_previous("data", 1)
+    assert back_up("data") == first and restored("place")["plain"] == [(b"key", b"data", None)]
+
+    write_with_previous("image", 50)  # It has ended the stretch that the image has in common with the original.
+    assert back_up("image") != first
+    assert call("backup", "restore", "place", "--workdir", "again").returncode == 4
 
 
 # -- the files that we ship -------------------------------------------------------------------------------------------

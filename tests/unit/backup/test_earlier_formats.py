@@ -13,8 +13,10 @@ import pytest
 import nokv
 from nokv.admin.promotion.init import init
 from nokv.backup.create import create_from_open_directory
-from nokv.backup.history import Histories, History, Sighting, Tip
+from nokv.backup.history import Histories, History, Tip
 from nokv.backup.listing import EARLIER, Backup, BackupFile
+from nokv.backup.placement import Sighting
+from nokv.backup.placement import place as place_backup
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.engine.directory.history import Identity
@@ -41,6 +43,24 @@ def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     assert restore(place, tmp_path / "again") == new
     assert {folder.name for folder in place.iterdir()} == {new.id, *(file.path.split("/")[0] for file in new.files)}
     assert ok("digest", "--workdir", tmp_path / "again") == ok("digest", "--workdir", tmp_path / "data")
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    "archive",
+    sorted([*RELEASED.glob("*/*backup.tar.xz"), *RELEASED.glob("*/followed.tar.xz")]),
+    ids=lambda path: f"{path.parent.name}-{path.name}",
+)
+def test_each_released_repository_is_listed_and_pruned(tmp_path, archive):
+    extract(archive, tmp_path)
+    place = tmp_path / archive.name.removesuffix(".tar.xz")
+    options = ("--key-file", place / "key") if (place / "key").exists() else ()
+    repository = (place / "repository" if options else place, *options)
+    assert json.loads(ok("backup", "list", *repository, "--json"))["backups"]
+    ok("backup", "restore", *repository, "--workdir", tmp_path / "before")
+    ok("backup", "prune", *repository, "--keep-last", 1)
+    ok("backup", "restore", *repository, "--workdir", tmp_path / "after")
+    assert ok("digest", "--workdir", tmp_path / "after") == ok("digest", "--workdir", tmp_path / "before")
 
 
 @pytest.mark.long(ci=True)
@@ -126,6 +146,6 @@ def test_a_new_database_does_not_continue_the_backups_of_release_0_9_0(tmp_path,
 def test_which_sources_continue_backups_without_a_history(kind, identity, facts, continues):
     old = Backup("20260301T143000000Z-abcd0123", 10, kind, (), name="shop", sequence=100, format=3)
     histories = Histories([History([old], Tip(100, 10, 10))])
-    lineage = histories.place(Sighting(kind, identity._replace(location="somewhere"), 20, **facts))
+    lineage = place_backup(histories, Sighting(kind, identity._replace(location="somewhere"), 20, **facts))
     new = replace(old, id="20260302T143000000Z-abcd0123", format=4, history=lineage)
     assert (lineage.id == EARLIER, len(histories.with_backup(new).current())) == (continues, 1 if continues else 2)

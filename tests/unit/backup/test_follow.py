@@ -13,7 +13,7 @@ import time
 import pytest
 
 import nokv
-from nokv.backup import follow, recording, tail
+from nokv.backup import follow, recording, resuming, tail
 from nokv.backup.background import Ports
 from nokv.backup.catalog import freshness, read_catalog
 from nokv.backup.chain import HEARTBEAT_S, SILENCE_S_MAX, Ending, read_chain
@@ -388,6 +388,65 @@ def test_writes_whose_time_is_unknown_leave_a_gap_without_a_new_base(data, place
     assert running.follower.bases == 1
 
 
+@pytest.fixture
+def new_bases(monkeypatch):
+    """Make each follower begin with a base, as one does after a long pause."""
+    monkeypatch.setattr(resuming, "PAUSE_S_MAX", -1)
+
+
+@pytest.mark.parametrize("ending", ["stopped", "killed"])
+def test_a_follower_that_restarts_goes_on_with_its_chain(data, place, tmp_path, monkeypatch, ending):
+    moments = {}
+    with nokv.open(data) as db:
+        for number in range(3):
+            with following(data, place) as running:
+                db.family(f"family {number}", create=True).put(b"key", b"followed")
+                moments[running.moment()] = content(db)
+                db.put(b"key", b"%d" % number)
+                running.catch_up()
+                if ending == "killed":
+                    shutil.copytree(place, tmp_path / "left")
+            if ending == "killed":
+                shutil.rmtree(place)
+                (tmp_path / "left").rename(place)
+                monkeypatch.setattr(resuming, "has_exited", lambda *_: True)
+            if number == 0:
+                moments[now()] = content(db)  # An idle time is no gap.
+            elif number == 1:
+                db.put(b"key", b"while no follower runs")
+                unknown = now()
+        assert len(read_catalog(FolderStorage(str(place))).backups) == 1 and not verify(place).damaged
+        assert {at: restored(place, at) for at in moments} == moments and restored(place) == content(db)
+    assert_gap(place, unknown, "the follower was too far behind or not running")
+    assert prune(place, remove=verify(place).whole).removed and not list(place.glob("changes/*/*"))
+
+
+@pytest.mark.parametrize("why", ["flushed", "other writes", "runs", "claimed", "other period"])
+def test_a_chain_is_not_resumed_in_doubt(data, place, tmp_path, monkeypatch, why):
+    shutil.copytree(data, tmp_path / "older")
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(following(data, place))
+        with nokv.open(data) as db:
+            db.put(b"key", b"1")
+        first.catch_up()
+        if why != "runs":
+            stack.close()
+        if why == "other writes":
+            shutil.rmtree(data)
+            (tmp_path / "older").rename(data)
+        if why == "claimed":  # Another follower claims the chain at the same moment.
+            claim = resuming.claim
+            monkeypatch.setattr(recording, "claim", lambda *args, **kw: claim(*args, **kw) and claim(*args, **kw))
+        with nokv.open(data) as db:
+            db.put_many({b"key": b"2", b"more": b"2"})
+            if why == "flushed":
+                db.flush()
+            with following(data, place, keep_s=3600 if why == "other period" else 0):
+                _, second = read_catalog(FolderStorage(str(place))).backups
+            assert restored(place, history=second.history_id) == content(db) and not verify(place).damaged
+
+
+@pytest.mark.usefixtures("new_bases")
 def test_the_time_without_a_follower_is_reported(data, place):
     for _ in range(2):
         with following(data, place) as running:
@@ -480,6 +539,7 @@ def test_failed_bases_are_removed_and_lists_are_read_once(data, place, monkeypat
 
 def test_an_outage_of_the_bucket_is_reported_and_bounded(data, place, monkeypatch):
     monkeypatch.setattr(follow, "STALL_S", 0.05)
+    monkeypatch.setattr(follow, "REMIND_S", 0.2)  # The first report may come before the first error.
     monkeypatch.setattr(recording, "OBJECT_BYTES", 20_000)
     monkeypatch.setattr(recording, "OUTBOX_BYTES_MAX", 100_000)
     monkeypatch.setattr(tail, "READ_BYTES", 10_000)
@@ -650,6 +710,7 @@ def test_a_killed_write_leaves_no_object(place, monkeypatch, can_rename):
 
 # -- pruning ----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("days_ahead", [6, 30])
+@pytest.mark.usefixtures("new_bases")
 def test_starts_with_a_clock_that_is_ahead_prune_nothing(data, place, days_ahead):
     for minutes in (-2 * 1440, -1440, 0, days_ahead * 1440, days_ahead * 1440):
         with following(data, place, keep_s=7 * 86400, ports=Ports(SteppedClock(minutes * 60_000))):
@@ -674,6 +735,7 @@ def test_the_follower_of_another_history_counts_as_running_while_its_files_are_n
     assert len(prune(place, keep_last=1).removed) == 1
 
 
+@pytest.mark.usefixtures("new_bases")
 def test_the_period_is_kept_with_the_state_before_it(data, place, monkeypatch):
     monkeypatch.setattr(
         "nokv.backup.prune.GAP_MS_MIN", YEAR_2100_MS
@@ -694,6 +756,7 @@ def test_the_period_is_kept_with_the_state_before_it(data, place, monkeypatch):
     assert len(expire(storage, "shop", YEAR_2100_MS).kept) == 1 and restored(place) == moments[times[3]]
 
 
+@pytest.mark.usefixtures("new_bases")
 def test_a_shorter_period_applies_only_when_the_other_follower_has_stopped(data, place, monkeypatch):
     monkeypatch.setattr("nokv.backup.prune.GAP_MS_MIN", YEAR_2100_MS)
     storage = FolderStorage(str(place))

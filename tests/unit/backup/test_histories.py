@@ -1,7 +1,10 @@
 """Which history a restore takes, and which ones a prune keeps."""
 
+import contextlib
 import json
 import shutil
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -11,6 +14,7 @@ import nokv
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.rollback import rollback
 from nokv.backup.catalog import freshness, read_catalog
+from nokv.backup.chain import end_of_ms
 from nokv.backup.create import create_from_open_directory
 from nokv.backup.prune import prune
 from nokv.backup.repository import open_storage
@@ -18,9 +22,11 @@ from nokv.backup.restore import restore
 from nokv.backup.times import parse_timestamp
 from nokv.engine.directory.history import read_identity
 from nokv.env.files import OsFiles
+from nokv.testing.clock import FakeClock
 from tests.e2e.helpers.commands import call, ok
 from tests.support.archives import extract
 from tests.support.following import following, hurry, restored
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -28,8 +34,8 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def write(path, *values):
-    with nokv.open(path) as db:
+def write(path, *values, shared=False):
+    with nokv.open(path, shared=shared) as db:
         for value in values:
             db.put(b"key", value)
 
@@ -124,7 +130,8 @@ def test_a_restore_of_an_earlier_state_goes_on_and_keeps_what_it_has_left_behind
     prune("place", keep_last=1)
     lines = []
     restore("place", "c", say=lines.append)
-    assert newest() == b"repaired" and newest(history=good.history_id) == b"mistake" and "left behind" in lines[0]
+    assert newest() == b"repaired" and newest(history=good.history_id) == b"mistake"
+    assert not lines  # Whoever has undone the mistake knows of it.
 
 
 def test_a_new_database_under_the_same_name_hides_nothing():
@@ -137,52 +144,181 @@ def test_a_new_database_under_the_same_name_hides_nothing():
     assert_rivals(a=b"2", b=b"5")
 
 
-def test_a_directory_that_is_moved_by_hand_goes_on():
-    write("a", b"1")
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_directory_that_is_moved_by_hand_goes_on(shared):
+    write("a", b"1", shared=shared)
     first, _ = back_up("a")
+    write("a", b"not stored yet", shared=shared)
     shutil.copytree("a", "b")
-    write("b", b"2")
-    assert back_up("b")[1] == "" and newest() == b"2"
+    write("b", b"2", shared=shared)
+    second, said = back_up("b")
+    assert (second.history_id, said, newest()) == (first.history_id, "", b"2")
+    assert prune("place", keep_last=1).kept == [second.id]
     assert "stale" in back_up("a")[1] and newest() == b"2"
-    prune("place", keep_last=1)
-    assert newest(history=first.history_id) == b"1"  # Nothing proves that the copy has had all its writes.
-    write("a", b"3")
+    write("a", b"3", shared=shared)
     back_up("a")
     assert_rivals(a=b"3", b=b"2")
 
 
-@pytest.mark.parametrize("writes", [[b"original"], [b"first", b"second", b"original"]])
-def test_copies_that_have_parted_are_both_kept(writes):
+def test_a_checkpoint_continues_its_directory():
     write("a", b"1")
+    first, _ = back_up("a")
+    with nokv.open("a") as db:
+        db.put(b"key", b"2")
+        db.checkpoint("b")
+    assert back_up("b")[0].history_id == first.history_id and newest() == b"2"
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("writes", [[b"original"], [b"first", b"second", b"original"]])
+def test_copies_that_have_parted_are_rivals(writes, order, shared):
+    write("a", b"1", shared=shared)
+    back_up("a")
     shutil.copytree("a", "b")
-    write("a", *writes)
-    write("b", b"copy")
-    ids = [back_up(name)[0].history_id for name in "ab"]
-    prune("place", keep_last=1)
-    assert [newest(history=one) for one in ids] == [b"original", b"copy"]
-    if len(writes) == 1:
-        assert_rivals(a=b"original", b=b"copy")
-    else:
-        assert newest() == b"original"
+    write("a", *writes, shared=shared)
+    write("b", b"copy", shared=shared)
+    assert "has gone on too" in [back_up(name)[1] for name in order][-1]
+    assert_rivals(a=b"original", b=b"copy")
 
 
-def test_a_directory_that_has_lost_writes_goes_on_without_an_option():
+def test_older_files_in_the_same_place_are_stale_until_they_are_written():
     write("a", b"1")
     shutil.copytree("a", "older")
-    write("a", b"2", b"lost")
+    write("a", b"2", b"stored")
     first, _ = back_up("a")
     shutil.rmtree("a")
     shutil.copytree("older", "a")
-    second, said = back_up("a")
-    assert (second.history.forks[-1].parent, second.history.forks[-1].position) == (first.history_id, 1)
-    assert f"lacks writes of history {first.history_id}" in said
-    assert not back_up("a")[1]
+    assert "stale" in back_up("a")[1] and newest() == b"stored"
+    write("a", b"goes on")
+    assert "has gone on too" in back_up("a")[1]
+    prune("place", history=first.history_id)
+    assert newest() == b"goes on" and not back_up("a")[1]
 
-    # A stale machine with the same name and path looks the same, so the lost writes stay within reach.
-    prune("place", keep_last=1)
+
+def test_the_times_after_two_copies_have_parted_are_ambiguous():
+    write("a", b"1")
+    first, _ = back_up("a")
+    shutil.copytree("a", "b")
+    write("b", b"staging")
+    staging, _ = back_up("b")
+    write("a", b"production")
+    production, _ = back_up("a")
+    assert newest(end_of_ms(first.data_ms)) == b"1"
+    with pytest.raises(nokv.PreconditionFailed, match="several databases"):
+        newest(end_of_ms(staging.data_ms))
+    assert prune("place", history=staging.history_id).kept == [first.id, production.id]
+    assert newest(end_of_ms(staging.data_ms)) == b"1" and newest() == b"production"
+
+
+def test_giving_up_a_history_keeps_the_past_of_its_successor(monkeypatch):
+    hurry(monkeypatch)
+    with nokv.open("a") as db, following("a", "place", source="shop") as follower:
+        db.put(b"key", b"past")
+        past = follower.moment()
+    restore("place", "b")
+    write("b", b"live")
+    live, _ = back_up("b")
+    write("a", b"stale")
+    stale, _ = back_up("a")
+    assert "kept 1 backup of that history" in ok("backup", "prune", "place", "--history", stale.history_id)
+    assert (newest(past), newest(), freshness("place").rivals) == (b"past", b"live", {})
+    assert "stale" in back_up("a")[1] and newest() == b"live"
+    write("a", b"again")  # A database that goes on counts again.
+    back_up("a")
+    assert assert_rivals(a=b"again", b=b"live")["b"] == live.history_id
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("ending", ["closed", "killed"])
+def test_the_unstored_writes_of_a_lost_machine_are_stale(ending, shared):
+    write("a", b"stored")
+    back_up("a")
+    program = f"import nokv, os; db = nokv.open('a', shared={shared}); db.put(b'key', b'last second', sync=True)\n"
+    subprocess.run(
+        [sys.executable, "-c", program + ("db.close()" if ending == "closed" else "os._exit(0)")], check=True
+    )
+    lost_ms = next_ms()
+    restore("place", "b")
+    write("b", b"live")
+    back_up("b")
+    write("a", shared=shared)  # Its program starts, and writes nothing.
+    stale, said = back_up("a")
     lines = []
     restore("place", "c", say=lines.append)
-    assert newest() == b"1" and newest(history=first.history_id) == b"lost" and "left behind" in lines[0]
+    assert "this database is stale" in said and newest() == b"live" and stale.history_id in lines[0]
+    listed = json.loads(ok("backup", "list", "place", "--json"))["histories"]
+    assert {row["state"]: row["last_write_ms"] > lost_ms for row in listed} == {"outdated": False, "current": True}
+    prune("place", keep_last=1)
+    assert newest(history=stale.history_id) == b"last second"
+
+
+def next_ms():
+    """Wait until the clock is past the times of the files that have been written, and return it."""
+    later_ms = time.time_ns() // 10**6 + 2
+    return until(lambda: (now_ms := time.time_ns() // 10**6) > later_ms and now_ms)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_production_that_stays_open_is_not_stale_after_a_drill(shared):
+    with nokv.open("a", shared=shared, durability="process") as db:
+        db.put(b"key", b"1")
+        back_up("a")
+        restore("place", "drill")
+        write("drill", b"trial")
+        back_up("drill")
+        db.put(b"key", b"2")
+        back_up("a")
+    assert_rivals(a=b"2", drill=b"trial")
+
+
+def test_production_whose_clock_is_behind_is_not_stale_after_a_drill(monkeypatch):
+    real_time_ns = time.time_ns
+
+    def on_production(value):
+        with monkeypatch.context() as patch:
+            patch.setattr("time.time_ns", lambda: real_time_ns() - 7200 * 10**9)
+            with nokv.open("a", clock=FakeClock(time_ms=time.time_ns() // 10**6 + 5), durability="process") as db:
+                db.put(b"key", value)
+            back_up("a")
+
+    on_production(b"1")
+    restore("place", "drill")
+    write("drill", b"trial")
+    back_up("drill")
+    on_production(b"2")
+    assert_rivals(a=b"2", drill=b"trial")
+
+
+@pytest.mark.parametrize("loss", ["forgotten", "unrecorded"])
+def test_without_records_only_the_same_directory_goes_on(monkeypatch, loss):
+    monkeypatch.setattr("nokv.engine.directory.ancestry.STRETCHES_MAX", 4)
+    write("a", b"1")
+    first, _ = back_up("a")
+    shutil.copytree("a", "b")
+    for name in "ba":
+        for _ in range(6 if loss == "forgotten" else 1):
+            write(name, name.encode())
+        if loss == "unrecorded":
+            Path(name, "NOKV-ANCESTRY").unlink()
+    assert back_up("a")[0].history_id == first.history_id
+    write("b", b"b")
+    assert "has gone on too" in back_up("b")[1]
+    assert_rivals(a=b"a", b=b"b")
+
+
+def test_a_container_keeps_its_default_source_under_new_host_names(monkeypatch):
+    for number in range(4):
+        monkeypatch.setattr("socket.gethostname", lambda number=number: f"container-{number}")
+        if number == 2:  # Its volume is lost.
+            shutil.rmtree("data")
+            restore("place", "data")
+        write("data", b"%d" % number)
+        create_from_open_directory("data", "place")
+        assert newest() == b"%d" % number
+    assert len(prune("place", keep_last=1).kept) == 1
+    shutil.copytree("data", "staging")
+    assert create_from_open_directory("staging", "place").backup.name.endswith("/staging")
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
@@ -222,35 +358,30 @@ def test_the_repair_of_a_copy_does_not_replace_production():
     assert good.id in prune("place", keep_last=1).kept and newest() == b"2"
 
 
-@pytest.mark.parametrize(
-    ("host", "path", "minutes", "expected"),
-    [("clone", "a", 60, b"3"), ("production", "snapshot", 0, b"3"), ("next-container", "a", 0, b"1")],
-)
-def test_an_image_of_the_disk_is_told_from_a_power_cut(monkeypatch, host, path, minutes, expected):
-    """The older state has the same inode as the newer one in each case."""
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_an_image_of_a_running_machine_has_its_own_history(monkeypatch, is_followed):
+    """The image has the same inode and the same location, and both are stored before either has a new write."""
+    hurry(monkeypatch)
     monkeypatch.setattr("nokv.env.files.OsFiles.identity", with_one_inode(OsFiles.identity))
-    monkeypatch.setattr("socket.gethostname", lambda: "production")
-    write("a", b"1")
-    shutil.copytree("a", "image")
-    write("a", b"2")
-    back_up("a")
-    real_time_ns = time.time_ns
-    monkeypatch.setattr("time.time_ns", lambda: real_time_ns() + minutes * 60 * 10**9)
-    write("a", b"3")
-    good, _ = back_up("a")
-
-    Path("a").rename("live")
-    Path("image").rename(path)
-    monkeypatch.setattr("socket.gethostname", lambda: host)
-    back_up(path)
-    assert newest() == expected
-    if expected == b"3":
-        shutil.rmtree(path)
-        Path("live").rename("a")
-        monkeypatch.setattr("socket.gethostname", lambda: "production")
-        write("a", b"4")
-        backup, said = back_up("a")
-        assert (backup.history_id, said, newest()) == (good.history_id, "", b"4")
+    monkeypatch.setattr("nokv.engine.directory.history.location_of", lambda _: "host:/data")
+    with contextlib.ExitStack() as stack:
+        original = stack.enter_context(nokv.open("a"))
+        original.put(b"key", b"1", sync=True)
+        shutil.copytree("a", "b")
+        image = stack.enter_context(nokv.open("b"))
+        for name in "ab":
+            stack.enter_context(following(name, "place", source="shop")) if is_followed else back_up(name)
+        original.put(b"key", b"original")
+        image.put_many([(b"key", b"test"), (b"key", b"image")])
+        if not is_followed:
+            back_up("a"), back_up("b")
+    prune("place", keep_last=1)
+    with pytest.raises(nokv.PreconditionFailed, match="several databases"):
+        newest()
+    rivals = [row["id"] for row in json.loads(ok("backup", "list", "place", "--json"))["histories"]]
+    assert [newest(history=one) for one in rivals] == [b"original", b"image"]
+    prune("place", history=rivals[1])
+    assert newest() == b"original"
 
 
 def with_one_inode(identity):

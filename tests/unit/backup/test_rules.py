@@ -12,9 +12,9 @@ import pytest
 import nokv
 from nokv.backup.changes import Source
 from nokv.backup.create import create_from_database, create_from_open_directory
-from nokv.backup.history import Sighting
 from nokv.backup.listing import Backup
 from nokv.backup.objects import parse_url
+from nokv.backup.placement import Sighting
 from nokv.backup.prune import prune, retained
 from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore, verify
@@ -188,10 +188,9 @@ def test_a_backup_that_arrives_late_in_a_replica_does_not_replace_those_made_the
     restore(replica, tmp_path / "rescued")
     newest = create_from_open_directory(make(tmp_path / "rescued", b"5"), replica, source="shop").backup
     shutil.copytree(place, replica, dirs_exist_ok=True)
-    with pytest.raises(nokv.PreconditionFailed, match="several databases have gone on"):
-        restore(replica, tmp_path / "new")
     assert prune(replica, keep_last=1).kept == [late.id, newest.id]
-    assert restore(replica, tmp_path / "new", history=newest.history_id) == newest
+    lines = []
+    assert restore(replica, tmp_path / "new", say=lines.append) == newest and late.history_id in lines[0]
 
 
 def test_the_order_of_a_clusters_backups(tmp_path):

@@ -83,7 +83,7 @@ def test_cycles_of_open_and_close_cost_nothing(tmp_path: Path) -> None:
     def resident() -> int:
         kib, descriptors, mapped = footprint(path)
         assert (descriptors, mapped) == (0, 0)
-        assert len(os.listdir(path / "wal")) <= 3
+        assert len(os.listdir(path / "wal")) <= 4
         return kib
 
     assert not grows(cycle, resident, cycles, 512)

@@ -276,7 +276,9 @@ def test_everything_damaged(tmp_path: Path) -> None:
         flip(manifest, 5)
     flip(path / "CURRENT", 0)
     for name in (path / "wal").iterdir():
-        flip(name, 0)
+        if name.stat().st_size:
+            flip(name, 0)
+    (path / "NOKV-ANCESTRY").unlink()  # A repair leaves it in place.
     before = sorted(all_bytes(path).values())
     report = nokv.repair(path)
     assert len(report.problems) >= 4

@@ -27,7 +27,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_BATCH, SegmentWriter
 from nokv.engine.wal import Wal
 from nokv.engine.wal.end import END_NAME
-from nokv.engine.wal.recovery import recover, segment_name
+from nokv.engine.wal.recovery import WITNESS_NAME, recover, segment_name
 from nokv.env.files import OsFiles
 from nokv.env.platform import LINUX
 from nokv.env.ports import Files, LogFile
@@ -739,7 +739,7 @@ def test_a_kill_while_a_segment_is_copied_leaves_any_part_of_it(tmp_path, durabi
         with nokv.open(path, durability=durability) as db:
             db.put(b"later", b"", sync=True)
             assert db[b"key"] == value
-        assert [file.name for file in path.glob("wal/*.free")] == [END_NAME]
+        assert {file.name for file in path.glob("wal/*.free")} == {END_NAME, WITNESS_NAME}
 
 
 def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):

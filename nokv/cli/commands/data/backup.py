@@ -181,12 +181,15 @@ def list_(repository: Storage, output: str) -> None:
     from nokv.backup.replay import line_spans
 
     catalog = read_catalog(repository)
-    payload: dict[str, Any] = {"backups": list(map(_row, catalog.backups)), "not_whole": catalog.not_whole()}
+    rows = {backup.id: _row(backup) for backup in catalog.backups}
+    payload: dict[str, Any] = {"backups": list(rows.values()), "not_whole": catalog.not_whole()}
     payload |= {"spans": [], "histories": []}
     for name, backups in catalog.sources().items():
         histories = read_histories(repository, catalog, backups)
         current = histories.current()
         for history in histories.all:
+            for backup in history.backups:
+                rows[backup.id]["history"] = history.id
             state = "outdated" if history not in current else "current" if len(current) == 1 else "rival"
             payload["histories"].append({"name": name, "state": state, **_history_row(history)})
         for history in current:
@@ -201,7 +204,8 @@ def _history_row(history: History) -> dict[str, Any]:
     """Return the fields that describe a history in JSON."""
     fork = history.lineage.forks[-1] if history.lineage.forks else None
     origin = {"parent": fork and fork.parent, "begun_by": fork and fork.reason, "branched_at": fork and fork.position}
-    return {"id": history.id, "location": history.lineage.location, "last_write_ms": history.tip.written_ms, **origin}
+    written_ms = history.tip.dated_ms or None
+    return {"id": history.id, "location": history.lineage.location, "last_write_ms": written_ms, **origin}
 
 
 def _list_text(payload: dict[str, Any]) -> str:
@@ -229,9 +233,8 @@ def _list_text(payload: dict[str, Any]) -> str:
         rows = []
         for row in payload["histories"]:
             origin = f"{row['begun_by']} of {row['parent'] or 'another database'}" if row["begun_by"] else ""
-            rows.append(
-                [row["id"], row["name"], row["state"], format_time(row["last_write_ms"]), row["location"], origin]
-            )
+            written = format_time(row["last_write_ms"]) if row["last_write_ms"] else "unknown"
+            rows.append([row["id"], row["name"], row["state"], written, row["location"], origin])
         text += f"\n\n{table(['history', 'source', 'state', 'last write by', 'database', 'begun by'], rows)}"
     if payload["spans"]:
         rows = [
@@ -432,7 +435,7 @@ def _holds_cluster(folder: str) -> bool:
 @keep_option("--keep-monthly", help="Keep the newest backup of each of N months.")
 @click.option("--backup", "remove", multiple=True, metavar="ID", help="Remove this backup (repeatable).")
 @source_option
-@history_option(help="Remove all backups of this history.")
+@history_option(help="Give up this history. The past that it shares with another one stays.")
 @click.option("--dry-run", is_flag=True, help="Print what would be removed without removing it.")
 @output_option
 def prune(repository: Storage, dry_run: bool, output: str, **options: Any) -> None:
@@ -445,6 +448,8 @@ def prune(repository: Storage, dry_run: bool, output: str, **options: Any) -> No
 
     payload = {**asdict(remove_old(repository, dry_run=dry_run, **options)), "dry_run": dry_run}
     lines = [f"keep    {name}" for name in payload["kept"]] + [f"remove  {name}" for name in payload["removed"]]
+    if payload["shared"]:
+        lines.append(f"kept {counted(len(payload['shared']), 'backup')} of that history as the past of another one")
     if payload["deferred"]:
         lines.append("a backup is running or being copied, so the next prune frees the space")
     else:
