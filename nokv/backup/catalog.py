@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, last_changes, read_chain, read_tip
+from nokv.backup.chain import CHAINS_WATCHED, SILENCE_S_MAX, Chain, Ending, last_changes, read_chain, read_tip
 from nokv.backup.history import Histories, History, by_history, separated
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
@@ -69,8 +69,6 @@ _DISMISSED = re.compile(rf"{DISMISSED}([0-9]{{1,20}})", re.ASCII)
 # An id is a time, a hyphen, the hexadecimal digits of the source's tag, and random ones.
 _TAG_DIGITS = 4
 _RANDOM_DIGITS = 4
-CHAINS_WATCHED = 3
-"""This many of a history's newest chains are read to find the one that reaches furthest."""
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ A *base* is an ordinary backup. The writer is a *follower*, a process that reads
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import json
 import re
@@ -30,6 +31,7 @@ from nokv.errors import Corruption
 
 __all__ = [
     "BATCH_HEADER",
+    "CHAINS_WATCHED",
     "END",
     "HEARTBEAT_S",
     "RESUMED",
@@ -56,6 +58,8 @@ HEARTBEAT_S = 720.0
 """An idle follower stores an empty object and checks its base this often, which makes ten requests an hour."""
 SILENCE_S_MAX = 900.0
 """A follower that has stored nothing for this long has stalled or died."""
+CHAINS_WATCHED = 3
+"""This many of a history's newest chains are read to find the one that reaches furthest."""
 
 VERSION = 2  # an object without stretches has version 1
 BODY_BYTES_MAX = (2 << 30) + (64 << 20)  # the largest write batch, and what was collected before it
@@ -268,12 +272,25 @@ def newest_chain(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> C
         return position, base.history.era if base.history else 0
 
     best = next((chain for chain in chains if chain.base.id == newest.id), Chain(newest, []))
-    for chain in reversed(chains):
+    for age, chain in enumerate(reversed(chains)):
         # A later time alone proves nothing, because the clock may have been set back since.
         may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
-        if may_be_newer and reach(chain) >= reach(best):
+        is_newer = may_be_newer and reach(chain) >= reach(best)
+        # The chain of a copy, whose clock may be behind, can have further writes at earlier times.
+        if is_newer or (age < CHAINS_WATCHED and _is_recorded_ahead(storage, chain, best)):
             best = chain
     return best
+
+
+def _is_recorded_ahead(storage: Storage, chain: Chain, other: Chain) -> bool:
+    """Return True if the stretches of a directory's chain show that it has gone beyond another one."""
+    if chain is other or chain.ending is Ending.CONTINUED or chain.base.source != "directory" or not chain.links:
+        return False
+    with contextlib.suppress(Corruption, Archived):  # A restore that needs the object reports that.
+        position = last_changes(storage, other).after if other.links else other.base.position
+        last = last_changes(storage, chain)
+        return bool(last.stretches) and last.after > position
+    return False
 
 
 def read_tip(storage: Storage, newest: Backup, chains: Sequence[Chain]) -> Tip:

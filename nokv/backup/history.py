@@ -160,6 +160,10 @@ class Histories:
         ends_ms: list[float] = []
         for other in self.all:
             if other is not history and not other.is_dismissed:
+                # A history that `separated` has found would fall back into its parent without the writes that differ.
+                is_child = bool(other.lineage.forks) and other.lineage.forks[-1].parent == history.id
+                if is_child and other.id == _separated_id(other.backups[0]):
+                    return history.backups
                 ends_ms += [fork.ends_ms for fork in other.lineage.forks if fork.parent == history.id]
                 ends_ms += [math.inf if ms is None else ms for one, ms in self.line(other) if one is history]
         return [backup for backup in history.backups if backup.data_ms <= max(ends_ms, default=-1)]
@@ -309,6 +313,10 @@ def _joined(stretches: Iterable[Stretch]) -> list[Stretch]:
     return sorted(by_id.values(), key=attrgetter("end"))
 
 
+def _separated_id(first: Backup) -> str:
+    return hashlib.sha256(first.id.encode()).hexdigest()[:12]
+
+
 def separated(backups: Sequence[Backup], later: Mapping[str, Sequence[Stretch]]) -> list[Backup]:
     """Return the backups of one history, of which those that have parted from the earlier ones get another history.
 
@@ -326,7 +334,7 @@ def separated(backups: Sequence[Backup], later: Mapping[str, Sequence[Stretch]])
             position = last_shared(own, lines[0][0])
             ends_ms, known = backup.data_ms - 1, {lineage.id: position}
             fork = Fork(COPY, lineage.id, lineage.database, position, position, ends_ms, known, [], is_proven=True)
-            history_id = hashlib.sha256(backup.id.encode()).hexdigest()[:12]
+            history_id = _separated_id(backup)
             lines.append(line := ([], replace(lineage, id=history_id, forks=(*lineage.forks, fork))))
         elif line is None:
             lines.append(line := ([], None))

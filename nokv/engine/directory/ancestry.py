@@ -28,7 +28,7 @@ from nokv.engine.directory.contents import ANCESTRY_FILE, ANCESTRY_MAGIC, SHARED
 from nokv.engine.manifest.log import manifest_number
 from nokv.engine.wal.recovery import WITNESS_NAME, segment_number
 from nokv.env.files import OsFiles, file_mode
-from nokv.env.ownership import begins_with
+from nokv.env.ownership import begins_with, is_file
 from nokv.env.ports import Clock, Files
 from nokv.env.whole import replace_file
 
@@ -107,6 +107,10 @@ class _List:
                 return total, decode_stretches(os.pread(descriptor, count * _RECORD_BYTES, offset))
         return 0, []
 
+    def has_witness(self) -> bool:
+        """Return False also for a user's file of that name, which no release removes."""
+        return is_file(self.files, self.witness) and not self.files.size(self.witness)
+
     def newest(self) -> tuple[int, Stretch | None]:
         """Return the number of records, and the last one unless it is damaged."""
         total, records = self.last(1)
@@ -136,7 +140,7 @@ class _List:
 
     def finished(self, stretch: Stretch, sequence: int, written_ms: int) -> Stretch:
         """Return the last stretch, given that the directory is at `sequence` and was last written at `written_ms`."""
-        if stretch.is_unfinished and sequence > stretch.end and self.files.exists(self.witness):
+        if stretch.is_unfinished and sequence > stretch.end and self.has_witness():
             stretch = stretch._replace(end=sequence, written_ms=written_ms)
         return stretch._replace(is_unfinished=False)
 
@@ -184,7 +188,8 @@ class Recorder:
             with contextlib.suppress(OSError):
                 return self._append(file, *self._found, sequence)
         with contextlib.suppress(OSError):  # These writes stay unrecorded, and no stretch may claim them.
-            file.files.remove(file.witness)
+            if file.has_witness():
+                file.files.remove(file.witness)
 
     def _append(self, file: _List, index: int, last: Stretch | None, sequence: int) -> None:
         stretches = [Stretch(int.from_bytes(os.urandom(8)), sequence, sequence, 0, is_unfinished=True)]
@@ -198,7 +203,7 @@ class Recorder:
                 if (ended := file.finished(last, sequence, self._changed_ms)).start < ended.end:
                     stretches.insert(0, ended)
         file.write_from(index, stretches, sync=must_sync)
-        if not file.files.exists(file.witness):
+        if not file_mode(file.files, file.witness):
             file.files.create(file.witness).close()
 
     def hold(self) -> None:
@@ -230,7 +235,7 @@ class Recorder:
             return
         with contextlib.suppress(OSError):  # The next open then ends it.
             total, last = file.newest()
-            if last is None or not last.is_unfinished or not file.files.exists(file.witness):
+            if last is None or not last.is_unfinished or not file.has_witness():
                 return
             self.note(sequence)
             _, written_ms = self._noted

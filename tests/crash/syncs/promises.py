@@ -61,7 +61,7 @@ class Logged:
 class Exactly:
     """The file or the files below the folder are as they are now, or absent if there are none now.
 
-    Lock files and logs do not count, because their unsynced parts mean nothing."""
+    Lock files, logs and the list of stretches do not count, because their unsynced parts mean nothing."""
 
     def __init__(self, path):
         self.path = path
@@ -99,5 +99,5 @@ class Keeps:
 
 def _checksums(path):
     files = [file for file in (path, *path.rglob("*")) if file.is_file()]
-    files = [file for file in files if file.name != "LOCK" and file.parent.name != "wal"]
+    files = [file for file in files if file.name not in ("LOCK", "NOKV-ANCESTRY") and file.parent.name != "wal"]
     return {str(file.relative_to(path)): zlib.crc32(file.read_bytes()) for file in files}
