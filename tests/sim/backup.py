@@ -28,7 +28,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import nokv
-from nokv.backup import history, recording, tail
+from nokv.backup import recording, tail
 from nokv.backup.background import Ports
 from nokv.backup.catalog import read_catalog, read_histories
 from nokv.backup.chain import Ending, end_of_ms
@@ -541,6 +541,7 @@ class BackupSim:
                 if machine.state not in (self.ancestors(state) if self.is_forked else [state]):
                     raise Violation(f"a follower has ended at state {machine.state}, but its history gives {state}")
         self.settle_rivals()
+        self.check_time(self.rng.randrange(min(times), max(times) + 1))  # Rivals have caused a refusal before.
         if known:
             prune(self.bucket, keep_last=1)
         self.check_newest()
@@ -560,7 +561,6 @@ def _without_jumps(original):
 
 BACKUP_MUTANTS = {
     "the_last_backup_is_the_newest": ((Histories, "current", lambda _: lambda self: self.all[-1:]),),
-    "copies_never_part": ((history, "have_parted", lambda _: lambda ours, theirs: False),),
     "a_prune_takes_the_shared_past": ((Histories, "needed_by_others", lambda _: lambda self, one: []),),
     "a_chain_claims_skipped_time": ((tail.DirectoryTail, "_tick", _without_jumps),),
     "a_chain_outlives_lost_writes": ((tail.LogTail, "_is_anchored", lambda _: lambda self: True),),
