@@ -9,7 +9,7 @@ _COMPILED = Path(nokv.__path__[0], "_ext").glob("*/*.so")
 hiddenimports = [
     *sorted({f"nokv._ext.{path.parent.name}.{path.name.partition('.')[0]}" for path in _COMPILED}),
     *("nokv.api", "nokv.api.arguments", "nokv.api.numeric", "nokv.api.ttl", "nokv.api.types", "nokv.errors"),
-    *("nokv.api.losses", "contextvars"),
+    *("nokv.api.derived", "nokv.api.losses", "collections.abc", "contextvars"),
     *("nokv.cluster.raft.errors", "nokv.cluster.raft.storage", "nokv.cluster.raft.types"),
     *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib"),
     *("itertools", "logging", "mmap", "os", "re", "struct", "sys", "threading", "time", "types", "weakref", "zlib"),

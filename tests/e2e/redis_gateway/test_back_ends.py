@@ -69,7 +69,7 @@ def cluster(tmp_path_factory):
         targets = [f"--target={number}:{number}01@{address}" for number, address in enumerate(others, 2)]
         nokv_command("migrate", "expand", "--workdir", data, "--addr", seed, "--region", 1, *targets)
         for key in (Space(load.DB).heads + b"m", Space(load.DB).members):
-            nokv_command("region", "split", *where, "--key", f"hex:{key.hex()}")
+            nokv_command("region", "split", *where, "--key", f"hex:{key.hex()}", "--decode")
         yield local
     finally:
         local.stop_all()

@@ -28,7 +28,7 @@ async def check_views(db):
         await keyspace.put(view.key_bytes(0), b"not a number")
         async with db.transaction() as txn:
             for call in (view.within(txn).pop(0), view.within(txn).popitem(), view.pop(0), view.popitem()):
-                with pytest.raises(nokv.Corruption):
+                with pytest.raises(nokv.Corruption), txn.outside():
                     await call
         assert await view.count() == 3
 

@@ -73,7 +73,7 @@ def test_an_export_counts_the_cells_that_it_changes_and_can_leave_them(name, sep
     cells, said = export("--verbatim")
     assert cells == plain + escaped and "warning" not in said
     assert imported(name, "--verbatim", into="verbatim")[0] == pairs
-    ok("put", "z", "hex:ff", "--db", "source")
+    ok("put", "z", "hex:ff", "--decode", "--db", "source")
     cells, said = export("--verbatim")
     assert cells[-1] == "b64:/w==" and "1 cell of binary data" in said
 
