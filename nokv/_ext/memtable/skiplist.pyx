@@ -829,7 +829,8 @@ cdef void _destroy(Cursor* c) noexcept nogil:
     free(c)
 
 cdef uint64_t _newest(Cursor* c, Slice low, Slice high) noexcept nogil:
-    return (<CursorState*>c.impl).newest
+    cdef CursorState* w = <CursorState*>c.impl
+    return w.table.largest_sequence if w.newest == UINT64_MAX else w.newest
 
 cdef CursorOps _ops
 _ops.newest = _newest

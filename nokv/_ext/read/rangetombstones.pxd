@@ -12,3 +12,6 @@ cdef Cursor* range_tombstone_cursor(Cursor* inner, RangeSource* sources, int cou
 # If `c` came from range_tombstone_cursor, let it use the skip cache on behalf of `reader`, to jump over hidden entries and to
 # record them. `reader` must live as long as the cursor.
 cdef void use_skip_cache(Cursor* c, Passage* reader) noexcept nogil
+
+# Destroy a cursor that came from range_tombstone_cursor, but not its inner one, which is returned.
+cdef Cursor* unwrap(Cursor* c) noexcept nogil

@@ -222,9 +222,14 @@ cdef void filtered_reset(Cursor* self) noexcept nogil:
 
 
 cdef void filtered_destroy(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    cdef Cursor* inner = unwrap(self)
+    inner.ops.destroy(inner)
+
+
+cdef Cursor* unwrap(Cursor* c) noexcept nogil:
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>c.impl
+    cdef Cursor* inner = rc.inner
     cdef int i
-    rc.inner.ops.destroy(rc.inner)
     for i in range(rc.list_count):
         ranges_release(rc.lists[i])
     free(rc.lists)
@@ -232,6 +237,7 @@ cdef void filtered_destroy(Cursor* self) noexcept nogil:
     free(rc.target)
     pass_free(&rc.passage)
     free(rc)
+    return inner
 
 
 cdef CursorOps FILTERED_OPS

@@ -59,7 +59,7 @@ from nokv._ext.base.skipcache cimport (
     watch_begin,
     watch_end,
 )
-from nokv._ext.read.rangetombstones cimport use_skip_cache
+from nokv._ext.read.rangetombstones cimport unwrap, use_skip_cache
 from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
@@ -481,14 +481,16 @@ cdef class Scan:
         # Other threads may put while the memtable is sorted. The watch must begin first, or it would miss those puts.
         if self.view.mem.t.pending_count > SORT_WITH_GIL_MAX:
             self._begin_skipping()
-        self.walker = self.core.take_walker(self.view, self.sequence)
+        cdef Slice lower = Slice(self.lower, self.lower_size), upper = Slice(self.upper, self.upper_size)
+        cdef bint has_hidden = self.core.range_written(self.view, lower, &upper if upper.size else NULL, 0)
+        self.walker = self.core.take_walker(self.view, self.sequence if has_hidden else 0)
         passage = &self.walker.passage
         passage.runs = self.view.runs
         passage.sequence = self.sequence
         passage.now_ms = self.now_ms
         self.c = c = self.walker.c
         merge_defer_values(c)
-        # A walker is not `kept` if the view has range deletes. Its cursor then skips the entries that they hide.
+        # A walker is not `kept` if a range delete overlaps the scan. Its cursor then skips the entries that they hide.
         if self.is_skipping or not self.walker.kept:
             self._begin_skipping()
         if not self.walker.kept:
@@ -567,6 +569,10 @@ cdef class Scan:
         if self.remaining != NO_LIMIT:
             self.remaining -= self.count
         if self.exhausted or self.remaining == 0:
+            if self.walker != NULL and not self.walker.kept:    # the next scan can use the cursors below the range deletes
+                self.walker.c = unwrap(self.walker.c)
+                self.walker.passage.seek_below = NULL
+                self.walker.kept = True
             self._release()
         if self.chunk_size < CHUNK_MAX:
             self.chunk_size = min(self.chunk_size * CHUNK_GROWTH, CHUNK_MAX)

@@ -725,23 +725,26 @@ cdef class Store:
 
     # -- cursors ------------------------------------------------------------------------------------------------------
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL:
-        """Return a walker, which is a cursor with the buffers of a scan. The caller returns it with `View.give_back`."""
+        """Return a walker, which is a cursor with the buffers of a scan. The caller returns it with `View.give_back`.
+
+        It applies the range deletes up to `sequence`, so a reader that can meet none passes 0."""
         cdef Walker* walker
         settle_all(view)
-        # A cursor that applies range deletes is made for one sequence, so only one without them can be reused.
-        if view.idle != NULL and not has_range_deletes(view):  # no other thread may run after this test
-            walker = view.idle
-            view.idle = NULL
-            return walker
-        walker = <Walker*>calloc(1, sizeof(Walker))
+        walker, view.idle = view.idle, NULL
         if walker == NULL:
-            raise MemoryError()
+            walker = <Walker*>calloc(1, sizeof(Walker))
+            if walker == NULL:
+                raise MemoryError()
         try:
-            walker.c = self.open_raw_cursor(view)
-            walker.kept = not has_range_deletes(view)
+            if walker.c == NULL:
+                walker.c = self.open_raw_cursor(view)
+            # A cursor that applies range deletes is made for one sequence, so it cannot be reused.
+            walker.kept = sequence == 0 or not has_range_deletes(view)
             if not walker.kept:
                 walker.c = self.hide(view, walker.c, sequence)
         except BaseException:
+            pass_free(&walker.passage)
+            free(walker.key)
             free(walker)
             raise
         return walker
@@ -785,6 +788,8 @@ cdef class Store:
         cdef MemTable mem
         cdef RangeSource* source
         cdef int i, j
+        if not has_range_deletes(view):
+            return False
         for item in (view.mem, *view.immutables):
             mem = <MemTable>item
             for i in range(mem.t.piece_count):
