@@ -129,7 +129,7 @@ class Background:
         access.threads = [thread.thread for thread in self.threads] + self.timers.threads
         if self.timers.can_wait:
             self.writer.on_write = reclaimer.start
-            self.flusher.on_table = lambda _: reclaimer.start()
+            self.flusher.on_table = reclaimer.start
         else:  # the reclaimer cannot run, so each flush counts as one step of time
             self.flusher.on_table = partial(self.compactor.advance, seconds=MEASURE_S)
 
@@ -147,7 +147,7 @@ class Background:
             self.compactor.submit(store)  # the previous process was killed during a load
         self.shorten_log(store)
         if self._may_hold_waste(store):
-            self.reclaimer.start()
+            self.reclaimer.start(store)
 
     def _may_hold_waste(self, store: WritableStore) -> bool:
         """Return False if only a write could give the cleaner work, so that most opens need no timer."""

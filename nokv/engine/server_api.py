@@ -66,7 +66,7 @@ def enable_cleanup(db: DB) -> None:
     on the compactions also leave the disk free at intervals (background/cooldown.py)."""
     background = db._writable()
     background.reclaimer.enabled = background.timers.can_wait
-    background.reclaimer.start()
+    background.reclaimer.start(db)
     background.compactor.leave_disk_to_log()
 
 

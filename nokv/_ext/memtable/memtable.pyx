@@ -44,6 +44,7 @@ from nokv._ext.base.cursor cimport (
     compare_bytes,
     kind_expires,
     kind_of,
+    live_value,
     read_trailer,
     sequence_of,
 )
@@ -108,6 +109,7 @@ cdef extern from *:
     void nokv_store_word(uint64_t* place, uint64_t value) noexcept nogil
 
 cdef enum:
+    SAMPLED_SLOTS = 512             # `dead_values` looks at this many slots of the hash index
     CHUNK_FIRST = 65536             # chunks double from this size up to CHUNK_BYTES, so that a small table stays small
     SLOT_BYTES = 8
     SLOTS_SOON = 8192               # a smaller index grows fourfold, because each growth visits every node
@@ -595,6 +597,28 @@ cdef class MemTable:
             if deleted_at > newest:
                 newest = deleted_at
         return newest
+
+    def dead_values(self, uint64_t now_ms):
+        """Estimate the number of keys whose value has expired by `now_ms`, or is hidden by a range delete of this table."""
+        cdef uint64_t i, stride = max(self.t.slot_count // SAMPLED_SLOTS, 1), sampled = 0, dead = 0
+        cdef Node* node
+        cdef Entry* entry
+        cdef Slice value
+        if not self.t.nodes or not (now_ms or self.t.piece_count):
+            return 0
+        for i in range(self.t.slot_count // stride):    # the hash spreads the keys, so these are a random sample
+            node = <Node*>(self.t.slots[i * stride] & POINTER_MASK)
+            if node == NULL:
+                continue
+            sampled += 1
+            entry = node.newest
+            value.data, value.size = entry_value(entry), entry.value_size
+            if kind_of(entry.packed) != KIND_DELETE and (
+                not live_value(kind_of(entry.packed), &value, now_ms)
+                or self.cover(node_key(node), node_key_size(node), self.t.largest_sequence) > sequence_of(entry.packed)
+            ):
+                dead += 1
+        return self.t.nodes * dead // sampled if sampled else 0
 
     def ranges(self):
         """Return the range deletes as a list of Ranges."""

@@ -2,7 +2,7 @@
 
 There are two kinds of *waste*. *Garbage* is the bytes that no reader can see any more, and a *survey* estimates it by
 reading samples (compaction/survey.py). *Dead entries* are the deletes and the expired entries that scans have to skip,
-and the tables' properties count them.
+which the tables' properties count. A memtable is sampled, also for the values that its range deletes hide.
 
 When the garbage of the whole directory is due, a *round* begins. It removes the garbage that existed at its beginning,
 until half of the tolerated amount is left: first by merges, and then by collecting the value files together. Newer
@@ -139,9 +139,16 @@ class Cleaner:
 
     def has_work(self, store: WritableStore) -> bool:
         """Return True if waste may become due without further writes. Any thread may call this."""
-        if not self.may_have_waste():
+        if self._may_have_dead_entries(store) and store._expiring:
+            return True
+        if not self.may_have_waste() and not self._may_have_dead_entries(store):
             return False
         return self._round is not None or self._settled_state != self._state(store) or self._versions.expiring
+
+    @staticmethod
+    def _may_have_dead_entries(store: WritableStore) -> bool:
+        """Return False if the memtable has too few entries to be flushed for the sake of scans."""
+        return 2 * len(store._view.mem) * cleanup.ENTRY_BYTES >= cleanup.WASTE_BYTES_MIN
 
     def may_have_waste(self) -> bool:
         """Return False if the tables are too small for any clean-up. Any thread may call this."""
@@ -253,7 +260,7 @@ class Cleaner:
         previous_logged_bytes = self._logged_bytes
         self._measured_s = self._now_s
         self._logged_bytes = store._wal.appended_bytes
-        if not self.may_have_waste():
+        if not self.may_have_waste() and not self._may_have_dead_entries(store):
             self._dead_entries = {}
             self._round = None
             return

@@ -15,11 +15,12 @@ from nokv.engine.tree.versions import VersionSet
 __all__ = ["Reclaimer"]
 
 TICK_S = 1.0  # the real time that counts as one second
+MEMTABLE_BYTES_MIN = 128 << 10  # a directory without tables needs the timer once its memtable has this size
 BUSY_TICKS = 4  # ticks per second while the store is being written
 
 
 class Reclaimer:
-    """Its timer starts when the directory has tables and something that may become garbage.
+    """Its timer starts when the directory has tables or a large memtable, and something that may become waste.
 
     While `enabled` is false, it does not start."""
 
@@ -32,9 +33,11 @@ class Reclaimer:
         self._started = False
         self.enabled = enabled
 
-    def start(self) -> None:
+    def start(self, store: WritableStore) -> None:
         """Start the timer from any thread. If no thread can be started, a later call tries again."""
-        if self.enabled and not self._started and any(self._versions.current.levels):
+        if not self.enabled or self._started:
+            return
+        if any(self._versions.current.levels) or store._view.mem.used_bytes >= MEMTABLE_BYTES_MIN:
             with contextlib.suppress(RuntimeError):
                 self._timer.start()
                 self._started = True

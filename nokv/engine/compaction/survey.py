@@ -183,7 +183,9 @@ def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None,
     """Return the read weight of the dead entries that a compaction could drop, by table number and for MEMTABLES.
 
     A delete counts for itself and for one entry that it hides. `oldest` is the sequence of the oldest snapshot."""
-    dead = Counter({MEMTABLES: 2 * sum(mem.deletes for mem in mems)})
+    dead: Counter[int] = Counter()
+    for mem in mems:
+        dead[MEMTABLES] += 2 * mem.deletes + mem.dead_values(expired_ms)
     for table in (table for level in version.levels for table in level):
         properties = table.properties
         if oldest is None or table.meta.max_sequence <= oldest:

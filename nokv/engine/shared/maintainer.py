@@ -130,7 +130,7 @@ class Maintainer:
         if background is not None:
             background.cleaner.measures_at_close = True  # The members' writes may be older than this maintainer.
             if background.cleaner.may_have_waste():  # the unread log may hold deletes
-                background.reclaimer.start()
+                background.reclaimer.start(self._engine)
         if self._has_inherited_work:  # most opens need no more threads
             self._soon(self._reading, self._resume_work)
 
@@ -223,6 +223,7 @@ class Maintainer:
                         engine._writable()  # this raises the refusal
                     if flushes and engine._view.mem.used_bytes >= buffer_bytes:
                         writer.replace_memtable(engine)
+            writer.on_write(engine)
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[DB]:

@@ -125,7 +125,7 @@ class Writer(WritePort):
         self._log_executor = log_executor
         self._options = options
         self.watchers: set[weakref.ref[Signal]] = set()
-        self.on_write: Callable[[], None] = lambda: None  # called at the first write, and at some later ones
+        self.on_write: Callable[[WritableStore], None] = lambda _: None  # called at the first write, and later ones
         self.unlogged_sequence = 0
         self.waits = 0  # the number of times a writer has stalled for a flush or a compaction
 
@@ -167,6 +167,7 @@ class Writer(WritePort):
             fits = not size or self._fits_in_log(size)
         if full or not fits:
             self._access.undisturbed(partial(self._renew, store, full, size))  # shielded from Ctrl-C
+            self.on_write(store)
         gilhandoff.hold_on()  # this write has been delayed already, so it should not also yield the GIL
 
     def _wait_for_room(self, store: WritableStore, size: int, *, deletes: bool) -> None:
@@ -466,7 +467,7 @@ class Writer(WritePort):
     def log_is_dirty(self, store: WritableStore) -> None:
         """Wake the watchers, and schedule the next sync if the durability is "interval"."""
         self.wake_watchers()
-        self.on_write()
+        self.on_write(store)
         if store._durability != DURABILITY_INTERVAL:
             return
         try:
