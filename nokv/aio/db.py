@@ -5,7 +5,6 @@ A cancelled write has either happened completely or not at all. A cancelled `clo
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -24,12 +23,10 @@ from nokv.aio.watch import AsyncWatcher
 from nokv.api.losses import check_attempts
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.attempts import Attempts
-from nokv.engine.claims import pauses_s
 from nokv.engine.db import DB
 from nokv.engine.server_api import new_batch
 from nokv.engine.sst.external import ExportedFile
-from nokv.engine.transaction import Transaction, contended_key
-from nokv.env.contention import Turn
+from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 from nokv.errors import Conflict
 
@@ -109,8 +106,7 @@ class AsyncDB(Reads, Writes):
         if self._host.cancelled_writes:
             await self._host.after_cancelled_writes(None)
         began_ns = time.monotonic_ns()
-        attempts: Attempts | None = None  # these two are created after the first conflict
-        turn: Turn | None = None
+        attempts: Attempts | None = None  # created after the first conflict
         with Scope(self._target) as scope:
             try:
                 while True:
@@ -127,40 +123,28 @@ class AsyncDB(Reads, Writes):
                             return answer
                         except Conflict as error:
                             attempts = attempts or self._target._attempts(attempts_max, began_ns)
-                            turn = turn or Turn(self._host.queues())
-                            await self._after_loss(attempts, turn, scope, inner, error)
+                            await self._after_loss(attempts, scope, inner, error)
                     finally:
                         if not inner.closed:
                             await txn.rollback()
             finally:
-                if turn is not None:
-                    turn.leave()
-                if attempts is not None and attempts.wants_priority:
-                    self._end_priority(attempts)
+                if attempts is not None:
+                    self._end(attempts)
 
-    def _end_priority(self, attempts: Attempts) -> None:
-        """End a claim. In a shared directory that takes a lock, so a thread does it while there is one."""
-        if self.closed:
-            attempts.end()
-        else:
+    def _end(self, attempts: Attempts) -> None:
+        """End a turn and a claim. In a shared directory that takes a lock, so a thread does it while there is one."""
+        if attempts.wants_priority and isinstance(self._target, SharedCore) and not self.closed:
             self._host.submit(attempts.end)
+        else:
+            attempts.end()
 
-    async def _after_loss(
-        self, attempts: Attempts, turn: Turn, scope: Scope, txn: Transaction, error: Conflict
-    ) -> None:
-        """Wait until the next attempt may begin: behind the calls that have lost on the same key, or for priority."""
+    async def _after_loss(self, attempts: Attempts, scope: Scope, txn: Transaction, error: Conflict) -> None:
+        """Wait until the next attempt may begin: behind the calls that have lost on the same keys, or for priority."""
         if len(txn._lost_reads) <= INLINE_RANGES_MAX and not attempts.wants_priority:
             attempts.note_loss(txn, error)
         else:
             await self._host.call(partial(attempts.note_loss, txn, error))
-        if not attempts.wants_priority:
-            await turn.wait_async(contended_key(txn))
-            attempts.may_begin(scope)
-            return
-        turn.leave()
-        pauses = pauses_s()
-        while not await self._host.call(attempts.may_begin, scope):
-            await asyncio.sleep(next(pauses))
+        await attempts.wait_async(scope, self._host.call)
 
     async def family(self, name: str, *, create: bool = False) -> AsyncFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""

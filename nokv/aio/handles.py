@@ -546,5 +546,7 @@ class PendingSnapshot(AsyncSnapshot):
 
 
 async def on_thread[T](handle: Writes, function: Callable[[Any], T]) -> T:
-    """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch."""
-    return await handle._host.write_once(None, function, handle._target)
+    """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch.
+
+    It may write once, and is called again if that write has had to wait for a transaction with priority."""
+    return await handle._host.write(None, function, handle._target)

@@ -6,9 +6,10 @@
 - One thread reads the log for all watchers, while there are any.
 - One closing thread finally waits for the pool, and then closes the database.
 
-A write that has to wait for a transaction with priority (engine/claims.py) gives its thread back, and is repeated after
-a pause, because a few such writes would otherwise keep all reads waiting. It keeps its thread if it cannot be repeated,
-or if there is only one, which promises an order. So the calls of that transaction have a pool of their own.
+A write that has to wait for a transaction with priority (engine/claims.py) gives its thread back, waits on the event
+loop, and is then repeated, because a few such writes would otherwise keep all reads waiting. It keeps its thread if it
+cannot be repeated, or if there is only one, which promises an order. So the calls of that transaction have a pool of
+their own. A cancellation ends either kind of wait, and nothing is written.
 
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
 lost. If it is a write, the later calls of its task must not overtake it. Those cannot be told from the calls of other
@@ -26,7 +27,6 @@ import asyncio
 import concurrent.futures
 import inspect
 import os
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -37,18 +37,15 @@ from typing import Any, Concatenate, cast
 
 from nokv._ext.base.scopes import Held, current_rank
 from nokv._ext.db.inline import InlineCalls
-from nokv.engine.claims import REPEATABLE_SINCE, pauses_s
+from nokv.api.fair_queue import Ticket
+from nokv.engine.claims import TASK_WRITE, TaskWrite
 from nokv.engine.watch_hub import WatchHub
-from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
 
 __all__ = ["Feed", "Host", "outcome", "threaded"]
 
 Key = object
 """The only key that a call concerns, in any family, or None if it may concern several."""
-
-REPEAT_S = 0.0003  # the calls that are held back are repeated about this often in all
-_REREADABLE = (bytes, bytearray, memoryview, str, list, tuple, dict)  # a call may use up any other iterable
 
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
@@ -64,20 +61,13 @@ class Host(InlineCalls):
         """Unless it is 0, a scan reads ahead only about this much. Measuring slows scans, so only servers set it."""
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
         self.priority_pool = ThreadPoolExecutor(threads, "nokv-aio-priority")
-        self.database: object = None
+        self.database: Any = None
         """The blocking handle, once it is open."""
         self.watches = WatchHub()
         self.closing: concurrent.futures.Future[None] | None = None
-        self._held = 0  # the number of calls that pause before they are repeated
-        self._queues: weakref.WeakKeyDictionary[object, KeyQueues] = weakref.WeakKeyDictionary()
         self.cancelled_writes: dict[concurrent.futures.Future[Any], Key] = {}
         """The cancelled writes that are still running, and their keys."""
         _hosts.add(self)
-
-    def queues(self) -> KeyQueues:
-        """Return the queues of `run`. Each event loop has its own, because its tasks cannot wake those of another."""
-        loop = asyncio.get_running_loop()
-        return self._queues.get(loop) or self._queues.setdefault(loop, KeyQueues())
 
     def submit[**P, T](
         self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
@@ -121,32 +111,37 @@ class Host(InlineCalls):
         return await self.call(function, *args, **kwargs)
 
     async def write[**P, T](self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Like `write_once`, but give the thread back and repeat the call for as long as a claim holds it back."""
-        is_repeatable = self.threads > 1 or self._has_priority()
-        for argument in args:
-            if not isinstance(argument, _REREADABLE) and hasattr(argument, "__iter__"):
-                is_repeatable = False
-        rank = time.monotonic_ns() if is_repeatable else 0
-        pauses = None
-        while True:
-            try:
-                return await self._write(key, rank, function, *args, **kwargs)
-            except Held:
-                pauses = pauses or pauses_s()
-            self._held += 1
-            try:
-                await asyncio.sleep(max(next(pauses), self._held * REPEAT_S))
-            finally:
-                self._held -= 1
+        """Like `write_once`, but give the thread back while a claim holds the call back, and then repeat it."""
+        # `put_many` uses an iterator up. Unless it loads in bulk, its write is one batch, which takes its place.
+        has_iterator = bool(args) and isinstance(args[0], Iterator)
+        is_repeatable = (self.threads > 1 or self._has_priority()) and not (has_iterator and kwargs.get("bulk"))
+        call = TaskWrite(self.database, is_repeatable=is_repeatable)
+        waited: Ticket | None = None
+        try:
+            while True:
+                try:
+                    return await self._write(key, call, function, *args, **kwargs)
+                except Held:
+                    if has_iterator:
+                        rest = self.database.write, (call.batch,), {"sync": kwargs.get("sync")}
+                        function, args, kwargs = cast(Any, rest)
+                if waited is not None:
+                    self.database._claims.leave(waited)
+                waited = call.ticket
+                self.database._claims.enter(self.database, waited)
+                await self.database._claims.wait_async(waited)
+        finally:
+            if waited is not None:  # Until now the next claim has waited for this write.
+                self.database._claims.leave(waited)
 
     async def write_once[**P, T](self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `call`, but after all cancelled writes. If this one is cancelled too, later calls wait for it."""
-        return await self._write(key, 0, function, *args, **kwargs)
+        return await self._write(key, TaskWrite(self.database, is_repeatable=False), function, *args, **kwargs)
 
     async def _write[**P, T](
-        self, key: Key, rank: int, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+        self, key: Key, call: TaskWrite, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Make the call once. Unless `rank` is 0, it raises Held instead of waiting for a claim.
+        """Make the call once. It raises Held instead of waiting for a claim if it is repeatable.
 
         A cancellation stops the first argument if that is an iterator or a `Feed`."""
         if self.cancelled_writes:
@@ -155,12 +150,15 @@ class Host(InlineCalls):
         if args and isinstance(args[0], Iterator):
             feed = Feed(args[0])
             args = cast(Any, (feed.items(), *args[1:]))
+        if feed is not None:
+            call.is_aside = feed.is_reading
         context = copy_context()
-        context.run(REPEATABLE_SINCE.set, rank)
+        context.run(TASK_WRITE.set, call)
         future = context.run(lambda: self.submit(function, *args, **kwargs))
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
+            call.cancel()
             writes_no_more = feed is not None and feed.stop()
             if not future.cancel() and not writes_no_more and self.threads > 1:
                 self._keep_ahead(future)
@@ -216,6 +214,9 @@ class Feed:
     def stop(self) -> bool:
         """Make the write raise at its next item. Return True if it is certain to write nothing before that."""
         self._is_stopped = True
+        return self._is_reading
+
+    def is_reading(self) -> bool:
         return self._is_reading
 
     def items(self) -> Iterator[Any]:

@@ -13,7 +13,8 @@ differences:
 - The keys are those of earlier attempts. If an attempt with priority uses other keys and loses, the claim grows to the
   prefixes of those keys, and the next time to their whole families.
 
-engine/claims.py keeps the claims of a directory, and cluster/raftstore/kv/claims.py those of a store.
+fair_queue.py says who waits for whom. engine/claims.py keeps the queue of a directory, and
+cluster/raftstore/kv/claims.py that of a store.
 """
 
 from __future__ import annotations

@@ -383,7 +383,7 @@ class AsyncWrites(AsyncReads):
     def _run[T](
         self, function: Callable[[Any], Awaitable[T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
     ) -> Awaitable[T]:
-        return Attempts(self.backend, self.backend.task_queues, attempts_max, timeout_s, isolation).run_async(function)
+        return Attempts(self.backend, self.backend.task_turns, attempts_max, timeout_s, isolation).run_async(function)
 
 
 class AsyncClusterFamily(AsyncWrites):

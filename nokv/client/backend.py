@@ -11,21 +11,23 @@ or snapshot, which may still be on its way.
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Isolation, Range, Timeout
+from nokv.api.waiting import WaitingQueue
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
 from nokv.client.hold import Hold
 from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
+from nokv.client.routing.retry import Backoff
 from nokv.cluster.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
-from nokv.env.contention import KeyQueues
 from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:
@@ -43,6 +45,7 @@ __all__ = [
     "Commit",
     "LastingPairs",
     "Pair",
+    "Restarts",
     "Scan",
     "conflict_on",
     "is_too_old",
@@ -114,6 +117,37 @@ class Claim(Protocol):
         """Like `release`, for a caller on the client's event loop."""
 
 
+class Restarts:
+    """The pauses of a commit that begins again after a Conflict. A `with` block or `close` ends them."""
+
+    _backoff: Backoff | None = None
+    _passing: Scope | None = None  # open once the commit has waited for claims
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def pause(
+        self, error: Conflict, writes: Sequence[Write], cleared: Sequence[KeyRange], deadline: float
+    ) -> None:
+        """Wait for the claims that have caused `error`, or else back off. Raise if no time is left."""
+        if self._passing is None:
+            self._passing = await self._backend.wait_for_claims(error, writes, cleared, deadline)
+            if self._passing is not None:
+                return
+        self._backoff = self._backoff or self._backend.deadlines.backoff()
+        await self._backend.deadlines.pause(self._backoff, deadline, error)
+
+    def close(self) -> None:
+        if self._passing is not None:
+            self._passing.close()
+
+    def __enter__(self) -> Restarts:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+
 class Backend(ABC):
     """One client's connection to its servers. It belongs to one event loop."""
 
@@ -153,7 +187,7 @@ class Backend(ABC):
         """The names of the families that this client has looked up, by id."""
         self.first_rows: dict[tuple[int, bool], int] = {}
         """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `txn/pages.py`."""
-        self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
+        self.task_turns, self.thread_turns = WaitingQueue(partial(_loop_time, deadlines)), WaitingQueue(time.monotonic)
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.counters: Counters | None = None
         """The increments that wait for a commit. The first increment creates this object."""
@@ -353,6 +387,15 @@ class Backend(ABC):
         """Return the claim by which the call of `run` with this scope gets priority."""
         raise NotSupported(f"transactions have no priority on {self.mode}")
 
+    async def wait_for_claims(
+        self, error: NoKVError, writes: Sequence[Write], cleared: Sequence[KeyRange], deadline: float
+    ) -> Scope | None:
+        """Wait for the claims that hold keys of these writes and range deletes, if `error` is the refusal of one.
+
+        Return an open scope, in which the caller's writes pass all claims, and which it must close. Return None if the
+        caller has to pause instead."""
+        return None
+
     def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
         """Return True if a commit of these writes gets the whole timeout again after this many conflicts."""
         return False
@@ -383,23 +426,22 @@ class Backend(ABC):
         writes = sorted(dict(pairs).items())
         deadline += clock() - sorting_from_s  # The timeout is for the servers, and this time grows with the pairs.
 
-        backoff = None
-        for attempt in count(1):
-            began_s = clock()
-            hold = await self.begin(deadline)
-            expiries = {}
-            if ttl_ms is not None:
-                # This estimate of the cluster's time errs late, so that no value expires early.
-                now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
-                expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
-            try:
-                await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
-                return
-            except Conflict as error:
-                if self.renews_timeout(writes, conflicts=attempt):
-                    deadline = clock() + timeout_s
-                backoff = backoff or self.deadlines.backoff()
-                await self.deadlines.pause(backoff, deadline, error)
+        with Restarts(self) as restarts:
+            for attempt in count(1):
+                began_s = clock()
+                hold = await self.begin(deadline)
+                expiries = {}
+                if ttl_ms is not None:
+                    # This estimate of the cluster's time errs late, so that no value expires early.
+                    now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
+                    expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
+                try:
+                    await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
+                    return
+                except Conflict as error:
+                    if self.renews_timeout(writes, conflicts=attempt):
+                        deadline = clock() + timeout_s
+                    await restarts.pause(error, writes, (), deadline)
 
     async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask the servers to compact [low, high)."""
@@ -440,3 +482,10 @@ def too_old(key: bytes) -> Conflict:
 def is_too_old(error: Conflict) -> bool:
     """Return True if the error comes from `too_old`."""
     return error.first == error.end
+
+
+def _loop_time(deadlines: Deadlines) -> float:
+    try:
+        return deadlines.now()
+    except RuntimeError:  # The garbage collector ends a call whose event loop has gone.
+        return time.monotonic()

@@ -20,9 +20,9 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.calls import ALONE, TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
-from nokv.api.types import Timeout, timedelta
+from nokv.api.types import Range, Timeout, timedelta
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
-from nokv.client.backend import Backend, Commit, Pair, Scan
+from nokv.client.backend import Backend, Commit, Pair, Restarts, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.batches import Batcher
@@ -47,7 +47,7 @@ from nokv.cluster.keyspace import (
     own_ranges,
 )
 from nokv.cluster.timestamps import compose
-from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NotSupported
+from nokv.errors import Claimed, Closed, Conflict, DeadlineExceeded, KeyLocked, NoKVError, NotSupported
 from nokv.pb import kv_pb2
 from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.rpc.tls import Tls, load_tls
@@ -73,6 +73,8 @@ RENEWALS_MAX = 2
 """A commit with several waves gets the whole timeout again after each of its first conflicts, up to this many."""
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
+QUEUED_KEYS_MAX = 4096
+"""A larger write that has to wait for claims names only the range from its first key to its last."""
 PLAIN_PAIRS_MAX = 250_000
 """Maximum number of pairs in a plain write.
 
@@ -275,6 +277,20 @@ class ClusterBackend(Backend):
 
         return ClusterClaim(self.sender, self.oracle, self.finishing, scope)
 
+    async def wait_for_claims(
+        self, error: NoKVError, writes: Sequence[Write], cleared: Sequence[KeyRange], deadline: float
+    ) -> Scope | None:
+        if not isinstance(error, Claimed) and not isinstance(error.__cause__, Claimed):
+            return None
+        from nokv.client.txn.claims import wait_for_claims
+
+        keys: list[Range] = [(low, high or None) for bounds in cleared for low, high in own_ranges(*bounds)]
+        if len(writes) <= QUEUED_KEYS_MAX:
+            keys += [(key, key + b"\0") for key, _ in writes]
+        else:  # Sorting them all would hold the event loop up.
+            keys.append((min(key for key, _ in writes), max(key for key, _ in writes) + b"\0"))
+        return await wait_for_claims(self.sender, keys, deadline, error)
+
     def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
         """Each wave has the whole timeout, so the first deadline may have passed long before the conflict."""
         return conflicts <= RENEWALS_MAX and len(waves_of(writes)) > 1
@@ -345,7 +361,7 @@ class ClusterBackend(Backend):
                 await self.sender.write_group(route, pairs, deadline)
             return has_all
 
-        return await self.sender.at(first_key, write, deadline)
+        return await self.sender.at(first_key, write, deadline, written=pairs)
 
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         check_sizes(writes)
@@ -360,11 +376,14 @@ class ClusterBackend(Backend):
         """Delete a range atomically. The transaction reads nothing, so any recent id serves as its start."""
         deadline = self.deadlines.deadline(timeout_s)
 
-        async def attempt() -> None:
-            hold, began_s = await self.oracle.commit_id(deadline)
-            await self.commit(Commit([], {}, hold, began_s, has_read=False, cleared=[(low, high)]), deadline)
-
-        await self.deadlines.repeat(attempt, Conflict, deadline)
+        with Restarts(self) as restarts:
+            while True:
+                try:
+                    hold, began_s = await self.oracle.commit_id(deadline)
+                    await self.commit(Commit([], {}, hold, began_s, has_read=False, cleared=[(low, high)]), deadline)
+                    return
+                except Conflict as error:
+                    await restarts.pause(error, (), [(low, high)], deadline)
 
     async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask every store with a replica in the range, and raise the first error after all have answered."""

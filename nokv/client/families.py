@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nokv.client.backend import Backend, Commit, Scan
+from nokv.client.backend import Backend, Commit, Restarts, Scan
 from nokv.client.hold import Hold
-from nokv.cluster.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, Keyspace, decode_catalog, encode_catalog
+from nokv.cluster.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, KeyRange, Keyspace, decode_catalog, encode_catalog
 from nokv.errors import Conflict, PreconditionFailed, UsageError
 
 __all__ = ["add_family", "read_catalog", "remove_family"]
@@ -53,8 +53,10 @@ async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
 
 async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], deadline: float) -> Catalog:
     """Commit an edit of the catalog, and return the result. `edit` returns the family to drop with it, if any."""
+    cleared: list[KeyRange] = []  # the keys that the latest attempt has tried to drop
 
     async def attempt() -> Catalog:
+        nonlocal cleared
         # 1. Read the catalog in a new transaction.
         began_s = backend.deadlines.now()
         hold = await backend.begin(deadline)
@@ -70,8 +72,14 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
         writes = [(CATALOG_KEY, encode_catalog(catalog))]
         commit = Commit(writes, expiries={}, hold=hold, began_s=began_s, has_read=True)
         if dropped is not None:
-            commit = commit._replace(cleared=[dropped.bounds(b"", b"")], drops=True)
+            cleared = [dropped.bounds(b"", b"")]
+            commit = commit._replace(cleared=cleared, drops=True)
         await backend.commit(commit, deadline)
         return catalog
 
-    return await backend.deadlines.repeat(attempt, Conflict, deadline)
+    with Restarts(backend) as restarts:
+        while True:
+            try:
+                return await attempt()
+            except Conflict as error:
+                await restarts.pause(error, [(CATALOG_KEY, None)], cleared, deadline)

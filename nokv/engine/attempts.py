@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from nokv._ext.base.scopes import Scope
+from nokv._ext.base.budget import refuse_inline
+from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.arguments import successor
 from nokv.api.derived import run_transaction
+from nokv.api.fair_queue import Ticket
 from nokv.api.losses import Losses
 from nokv.api.types import Range
-from nokv.engine.claims import pauses_s, wait
-from nokv.engine.transaction import Transaction
+from nokv.api.waiting import Turn
+from nokv.engine.claims import Claims, TaskWrite
+from nokv.engine.transaction import Transaction, contended_keys
 from nokv.errors import Conflict
 
 __all__ = ["Attempts"]
@@ -23,9 +26,12 @@ class Attempts:
 
     def __init__(self, db: Any, attempts_max: int | None, began_ns: int, lost: int = 0) -> None:
         self._db = db
+        self._claims: Claims = db._claims
         self._attempt_began_s = began_ns / 1e9
         self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost)
-        self._rank = 0  # 0 until the call asks for priority
+        self._turn = Turn(self._claims.turns)
+        self._contended: list[bytes] = []  # the keys for which the next attempt takes its turn
+        self._claim: Ticket | None = None  # None until the call asks for priority
         self._has_ended = False
 
     @property
@@ -38,9 +44,7 @@ class Attempts:
 
         def begin() -> Transaction:
             nonlocal latest
-            pauses = pauses_s()
-            while not self.may_begin(scope):
-                wait(self._db, next(pauses))
+            self._wait(scope)
             latest = cast("Transaction", self._db._transaction_type(self._db, sync))
             return latest
 
@@ -56,25 +60,49 @@ class Attempts:
         """Count an attempt whose commit has raised `error`. Raise if the call must stop."""
         now_s = time.monotonic()
         self._losses.add(error, transaction._lost_reads, now_s - self._attempt_began_s, now_s)
+        # The calls in the queue may be waiting for the priority of a function around this call.
+        self._contended = [] if current_rank(self._db) else contended_keys(transaction)
 
-    def may_begin(self, scope: Scope) -> bool:
-        """Claim the keys of the next attempt if it has priority. Return False if the caller must wait and ask again."""
-        losses = self._losses
-        if losses.wants_priority:
-            scope.rank = self._rank = self._rank or time.monotonic_ns()
-            holds = self._db._claims.take(self._db, self._rank, losses.claim, losses.hold_s)
-            if self._has_ended:  # An asyncio call was cancelled while this thread took its claim.
-                self.end()
-            if not holds:
-                return False
+    def _wait(self, scope: Scope) -> None:
+        """Block until the next attempt may begin: for the call's turn, or for its claim.
+
+        A thread that works for a task waits for neither. Such a call is a method like `pop`, which goes on at once."""
+        refuse_inline()
+        may_wait = TaskWrite.current(self._db) is None
+        if self.wants_priority:
+            claim = self._take_claim(scope)
+            if may_wait:
+                self._claims.wait(claim)
+        elif may_wait:
+            self._turn.wait(self._contended)
         self._attempt_began_s = time.monotonic()
-        return True
+
+    async def wait_async(self, scope: Scope, on_thread: Callable[..., Awaitable[Ticket]]) -> None:
+        """Like `_wait`, for a task. `on_thread(function, *arguments)` makes a call that may wait for a lock."""
+        if self.wants_priority:
+            await self._claims.wait_async(await on_thread(self._take_claim, scope))
+        else:
+            await self._turn.wait_async(self._contended)
+        self._attempt_began_s = time.monotonic()
+
+    def _take_claim(self, scope: Scope) -> Ticket:
+        claim = self._claim = self._claim or Ticket(time.monotonic_ns(), [])
+        scope.rank = claim.rank
+        claim.keys, claim.hold_s = self._losses.claim, self._losses.hold_s
+        claim.outer_rank = current_rank(self._db) or claim.rank
+        self._claims.take(self._db, claim)
+        if self._has_ended:  # An asyncio call was cancelled while this thread took its claim.
+            self.end()
+        return claim
 
     def end(self) -> None:
-        """Let the writers go on that wait for this call."""
+        """Let the calls and the writes go on that wait for this call."""
         self._has_ended = True
-        if self._rank:
-            self._db._claims.release(self._db, self._rank)
+        try:
+            if self._claim is not None:
+                self._claims.release(self._db, self._claim)
+        finally:
+            self._turn.leave()
 
 
 def _family_of(stored: bytes) -> Range:

@@ -380,11 +380,11 @@ class DB(Core, DirectoryMapping):
         writer.commit(self, batch, check)
         writer.logged(self, sync)
 
-    def _admit(self, batch: WriteBatch, rank: int = 0) -> int:
+    def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
         """Wait for the transactions with priority that `batch` would defeat. See `Claims.admit`."""
         if self._claims.is_empty or self._writable().writer.is_nested():  # a nested write must not wait
-            return rank
-        return self._claims.admit(self, batch, rank)
+            return arrival
+        return self._claims.admit(self, batch, arrival)
 
     @property
     def _stored_sequence(self) -> int:
@@ -945,6 +945,7 @@ class DB(Core, DirectoryMapping):
         with self._access.write:
             self._state = _CLOSED
             self._ready = False
+        self._claims.end_waits()
 
         # No write can begin any more. Do the remaining work where Ctrl-C cannot interrupt it.
         if self._access.calls is None:  # there are no threads

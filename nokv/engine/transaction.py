@@ -14,9 +14,9 @@ writes have come in between or the write has to wait. Those commits come here, t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from operator import itemgetter
 from typing import Any, NoReturn
 
@@ -31,6 +31,7 @@ from nokv.api.derived import TransactionMethods
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
+from nokv.api.waiting import CONTENDED_KEYS_MAX
 from nokv.engine.handles import refuse_copy
 from nokv.env.ports import Buffer
 from nokv.errors import Conflict
@@ -45,8 +46,9 @@ _RUN_AGAIN = "run it again: db.run(function) does"
 class Transaction(TransactionCore, TransactionMethods):
     """A transaction from `db.transaction()`. A `with` block commits it, or rolls it back if the block raises."""
 
-    _lost_on: bytes | None = None
-    """The family byte and start of the range on which the commit has conflicted, if the transaction writes there too.
+    _contended: list[bytes] = []  # noqa: RUF012  (it is replaced, and never changed)
+    """The start of the stored range on which the commit has conflicted, if the transaction writes there too, and other
+    keys that it has read and written.
 
     Only such transactions conflict with each other when they are repeated, so only they gain by taking turns."""
     _lost_reads: list[Range] = []  # noqa: RUF012  (it is replaced, and never changed)
@@ -147,9 +149,14 @@ class Transaction(TransactionCore, TransactionMethods):
             self._lost_reads, self._changed_range = reads, conflict
             lower, upper = conflict
             if self._writes_within(conflict):
-                self._lost_on = lower
+                self._contended = [lower, *islice(self._updated_keys(), CONTENDED_KEYS_MAX)]
             message = "something that this transaction read was written meanwhile"
             raise Conflict(message, first=lower[1:], end=None if upper is None else upper[1:], hint=_RUN_AGAIN)
+
+    def _updated_keys(self) -> Iterator[bytes]:
+        """Yield the stored keys that this transaction has read singly, and writes."""
+        used = self._used()
+        return (key for key in self._keys if key[1:] in used[key[0]].values)
 
     def _writes_within(self, stored: Range) -> bool:
         """Return True if this transaction puts or deletes a key of the range."""
@@ -211,6 +218,6 @@ def _family_of(stored: Range) -> int:
     return lower[0]
 
 
-def contended_key(txn: Transaction) -> bytes | None:
-    """Return the key for which a transaction should queue after its conflict, or None if queueing would not help."""
-    return txn._lost_on
+def contended_keys(txn: Transaction) -> list[bytes]:
+    """Return the keys for which a transaction should queue after its conflict. There are none if it would not help."""
+    return txn._contended

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from nokv._ext.base.crc32c import crc32c
-from nokv.cluster.mvcc.claims import ClaimMessage, decode_claim, encode_claim
-from nokv.engine.claims import Claim
-from nokv.engine.shared.claims import decode_claims, encode_claims
+from nokv.cluster.mvcc.claims import ClaimKind, ClaimMessage, decode_claim, encode_claim
+from nokv.engine.shared.claims import Claim, decode_claims, encode_claims
 from tests.fuzz.target import Target, put32, seal_tail
 
 KEYS = [(b"", b"a"), (b"key", b"key\0"), (b"z", None)]
@@ -15,7 +14,8 @@ def messages() -> Target:
     def parse(data: memoryview) -> None:
         assert encode_claim(decode_claim(bytes(data))) == bytes(data)
 
-    corpus = [encode_claim(ClaimMessage(7, 2000, KEYS)), encode_claim(ClaimMessage(1 << 60, 0, []))]
+    corpus = [encode_claim(ClaimMessage(7, 2000, KEYS, kind)) for kind in ClaimKind]
+    corpus.append(encode_claim(ClaimMessage(1 << 60, 0, [])))
     return Target(corpus, parse, (1, 100, 3200), None, seal_tail)
 
 

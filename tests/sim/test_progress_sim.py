@@ -9,7 +9,7 @@ from tests.sim.cluster.progress import PROGRESS_MUTANTS
 from tests.sim.seeds import first_found, run_seed
 
 SEEDS = 300
-CI_SEEDS = 14
+CI_SEEDS = 18
 
 
 @pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))
@@ -23,4 +23,4 @@ def test_seeds(seed):
 @pytest.mark.parametrize("name", PROGRESS_MUTANTS)
 def test_planted_bugs_are_found(name):
     found = first_found("progress", name, range(SEEDS))
-    assert any(text in found.violation for text in ("a long call", "write has", "took more than")), found
+    assert any(text in found.violation for text in ("a long call", "short call", "write has", "took more than")), found

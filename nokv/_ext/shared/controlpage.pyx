@@ -99,7 +99,15 @@ cdef extern from *:
         struct timespec limit = {(time_t)seconds, (long)((seconds - (time_t)seconds) * 1e9)};
         syscall(SYS_futex, p, NOKV_FUTEX_WAIT, ticket, seconds < 0 ? NULL : &limit, NULL, 0);
     }
+    enum { NOKV_FUTEX_WAIT_BITSET = 9, NOKV_FUTEX_WAKE_BITSET = 10 };
+    static void nokv_wake_some(void* p, uint32_t bits) { syscall(SYS_futex, p, NOKV_FUTEX_WAKE_BITSET, INT_MAX, NULL, NULL, bits); }
+    static void nokv_sleep_for_some(void* p, uint32_t ticket, uint32_t bits, double until_s) {
+        struct timespec limit = {(time_t)until_s, (long)((until_s - (time_t)until_s) * 1e9)};
+        syscall(SYS_futex, p, NOKV_FUTEX_WAIT_BITSET, ticket, &limit, NULL, bits);
+    }
     #else
+    static void nokv_wake_some(void* p, uint32_t bits) {}
+    static void nokv_sleep_for_some(void* p, uint32_t ticket, uint32_t bits, double until_s) { usleep(2000); }
     static void nokv_wake_all(void* p) {}
     static void nokv_sleep_on(void* p, uint32_t ticket, double seconds) { usleep(20000); }
     #endif
@@ -107,6 +115,7 @@ cdef extern from *:
         return __atomic_compare_exchange_n(p, &expected, value, 0, __ATOMIC_ACQ_REL, __ATOMIC_RELAXED);
     }
     static inline uint64_t nokv_count(uint64_t* p) { return __atomic_add_fetch(p, 1, __ATOMIC_ACQ_REL); }
+    static inline uint32_t nokv_add32(void* p, uint32_t n) { return __atomic_add_fetch((uint32_t*)p, n, __ATOMIC_SEQ_CST); }
     static inline void nokv_relax(void) {
     #if defined(__x86_64__)
         __builtin_ia32_pause();
@@ -125,6 +134,9 @@ cdef extern from *:
     bint nokv_disarm(void* p) noexcept nogil
     void nokv_wake_all(void* p) noexcept nogil
     void nokv_sleep_on(void* p, uint32_t ticket, double seconds) noexcept nogil
+    void nokv_wake_some(void* p, uint32_t bits) noexcept nogil
+    void nokv_sleep_for_some(void* p, uint32_t ticket, uint32_t bits, double until_s) noexcept nogil
+    uint32_t nokv_add32(void* p, uint32_t n) noexcept nogil
     bint nokv_swap(uint64_t* p, uint64_t expected, uint64_t value) noexcept nogil
     uint64_t nokv_count(uint64_t* p) noexcept nogil
     void nokv_relax() noexcept nogil
@@ -137,6 +149,7 @@ cdef enum:
     PID_MASK = (1 << PID_BITS) - 1
     TO_THE_END = 0                  # as the length of a range of bytes: up to the end of the file
     MAINTAINER_BYTE = 0             # the process that has locked this byte is the maintainer
+    CLAIM_EVENTS_AT = 504           # the offset of the counter on which processes sleep that wait for claims
     SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
@@ -384,6 +397,27 @@ cdef class ControlPage:
         if nokv_disarm(&self.words.events):
             nokv_wake_all(&self.words.events)
 
+    # Those who wait for claims (engine/shared/claims.py) have a counter of their own, so that writes do not wake them.
+    def claim_events(self):
+        """Return a ticket for `wait_for_claims`. Read the claims after this call, so that no change is missed."""
+        return nokv_add32(claim_events_of(self), 0)
+
+    def wait_for_claims(self, uint32_t ticket, slots, double timeout_s):
+        """Sleep until this slot or one of `slots` has called `announce_claims` since the ticket was taken. This may return early."""
+        cdef uint32_t bits = bit_of(self.slot)
+        cdef void* events = claim_events_of(self)
+        for slot in slots:
+            bits |= bit_of(slot)
+        with nogil:
+            nokv_sleep_for_some(events, ticket, bits, nokv_monotonic_ns() / 1e9 + timeout_s)
+
+    def announce_claims(self):
+        """Wake the processes that wait for the claims of this slot."""
+        cdef void* events = claim_events_of(self)
+        nokv_add32(events, 1)
+        with nogil:
+            nokv_wake_some(events, bit_of(self.slot))
+
     cdef int keep_pace(self, uint64_t size) except -1:
         """Sleep for the delay that `size` bytes cost, after the delays of the other members. The caller must not hold the lock.
 
@@ -443,6 +477,17 @@ cdef class ControlPage:
     def count(self, size_t word):
         """Add one to a word, without the lock."""
         nokv_count(word_at(self.words, word))
+
+
+cdef void* claim_events_of(ControlPage page) except NULL:
+    if len(page.map) < CLAIM_EVENTS_AT + 4:
+        raise ValueError("the map is shorter than a control page")
+    return <uint8_t*>page.words + CLAIM_EVENTS_AT
+
+
+cdef inline uint32_t bit_of(uint64_t slot) noexcept nogil:
+    """Return the futex bit of a slot. Slots that share one only wake each other's waiters needlessly."""
+    return <uint32_t>1 << ((slot >> PID_BITS) & 31)
 
 
 cdef uint64_t* word_at(Words* words, size_t word) except NULL:

@@ -33,7 +33,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from nokv._ext.base.scopes import current_rank
+from nokv._ext.base.scopes import Scope, current_rank
 from nokv._ext.cluster.calls import commands_to, timeout_ms
 from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
@@ -48,6 +48,7 @@ from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
 from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exempt, overloaded
 from nokv.client.transport import Overdue, Reply, Silent, StorePool, StoreStream, StreamBroken
+from nokv.cluster.keyspace import KeyRange
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -56,6 +57,7 @@ from nokv.errors import (
     DeadlineExceeded,
     Indeterminate,
     KeyLocked,
+    NoKVError,
     Unavailable,
 )
 from nokv.pb import kv_pb2
@@ -81,6 +83,11 @@ class LockResolver(Protocol):
 
     async def clear(self, errors: Sequence[KeyLocked], deadline: float, read_ts: int) -> bool:
         """Try to get these locks out of the way. Return True if the request should be repeated without a pause."""
+
+    async def wait_for_claims(
+        self, error: NoKVError, writes: Sequence[Write], cleared: Sequence[KeyRange], deadline: float
+    ) -> Scope | None:
+        """See `Backend.wait_for_claims`."""
 
 
 class Sender:
@@ -136,41 +143,61 @@ class Sender:
         read_ts: int = 0,
         positions: Sequence[int] | None = None,
         group_max: int = 0,
+        written: Sequence[Write] = (),
     ) -> None:
         """Divide `items` by region, and repeat `act(route, positions)` for each part until it succeeds or cannot.
 
         An item is a key, and any bytes that are sent with it. A reverse scan passes `before`, and its one item goes to
         the region just below that key. `read_ts` is the timestamp that `act` reads at. `positions` selects some of the
-        items. Unless `group_max` is 0, a part has at most that many.
+        items. Unless `group_max` is 0, a part has at most that many. `written` has the keys that `act` writes, if they
+        are not those of the items.
         """
         await self.deadlines.on_loop()
         backoff = self.deadlines.backoff()
         remaining = range(len(items)) if positions is None else positions
-        while remaining:
-            parts = await self._locator.partition(items, remaining, deadline, backoff, before, group_max)
-            outcomes = Round()
-            if len(parts) == 1:
-                route, part = parts[0]
-                await outcomes.run(act, route, part)
-            else:
-                await asyncio.gather(*(outcomes.run(act, route, part) for route, part in parts))
+        passing: Scope | None = None  # open once the writes have waited for claims
+        try:
+            while remaining:
+                parts = await self._locator.partition(items, remaining, deadline, backoff, before, group_max)
+                outcomes = Round()
+                if len(parts) == 1:
+                    route, part = parts[0]
+                    await outcomes.run(act, route, part)
+                else:
+                    await asyncio.gather(*(outcomes.run(act, route, part) for route, part in parts))
 
-            if outcomes.failures:
-                # Indeterminate comes first, because any other error would tell the caller that nothing was written.
-                in_doubt = [error for error in outcomes.failures if isinstance(error, Indeterminate)]
-                raise (in_doubt or outcomes.failures)[0]
+                if outcomes.failures:
+                    # Indeterminate comes first, because any other error would tell the caller that nothing was written.
+                    in_doubt = [error for error in outcomes.failures if isinstance(error, Indeterminate)]
+                    raise (in_doubt or outcomes.failures)[0]
 
-            remaining = outcomes.again
-            if outcomes.causes:
-                self.stats["retries"] += len(outcomes.causes)
-                at_once = all(again.at_once for again in outcomes.causes)
-                locks = [again.cause for again in outcomes.causes if isinstance(again.cause, KeyLocked)]
-                if locks:
-                    at_once = await self.resolver.clear(locks, deadline, read_ts)
-                await self.deadlines.pause(backoff, deadline, outcomes.causes[0].cause, at_once=at_once)
+                remaining = outcomes.again
+                if outcomes.causes:
+                    self.stats["retries"] += len(outcomes.causes)
+                    at_once = all(again.at_once for again in outcomes.causes)
+                    locks = [again.cause for again in outcomes.causes if isinstance(again.cause, KeyLocked)]
+                    if locks:
+                        at_once = await self.resolver.clear(locks, deadline, read_ts)
+                    claimed = [again.cause for again in outcomes.causes if isinstance(again.cause, Claimed)]
+                    if claimed and passing is None:
+                        writes = written or [items[position] for position in remaining]
+                        passing = await self.resolver.wait_for_claims(claimed[0], writes, (), deadline)
+                        if passing is not None:
+                            continue
+                    await self.deadlines.pause(backoff, deadline, outcomes.causes[0].cause, at_once=at_once)
+        finally:
+            if passing is not None:
+                passing.close()
 
     async def at[T](
-        self, key: bytes, act: _Act[T], deadline: float, *, before: bytes | None = None, read_ts: int = 0
+        self,
+        key: bytes,
+        act: _Act[T],
+        deadline: float,
+        *,
+        before: bytes | None = None,
+        read_ts: int = 0,
+        written: Sequence[Write] = (),
     ) -> T:
         """Like `everywhere` for the region of one key. Return the result of `act(route)`."""
         results: list[T] = []
@@ -178,7 +205,7 @@ class Sender:
         async def once(route: Route, _: list[int]) -> None:
             results.append(await act(route))
 
-        await self.everywhere([(key, None)], once, deadline, before=before, read_ts=read_ts)
+        await self.everywhere([(key, None)], once, deadline, before=before, read_ts=read_ts, written=written)
         return results[0]
 
     async def read(
@@ -249,7 +276,7 @@ class Sender:
         """Send the commands once and return the reply. Raise Again if the attempt had no effect.
 
         kv.proto explains `key_regions`. `more` says that other requests follow, which should share the message.
-        `waits_s` is the time for which the store may keep a read waiting on purpose. `answer_bytes_max` replaces
+        `waits_s` is the time for which the store may keep the request waiting on purpose. `answer_bytes_max` replaces
         ANSWER_BYTES unless it is 0. The `rank` of a write is by default that of its caller's priority, and 0 is none.
         """
         self.deadlines.check_open()
@@ -277,8 +304,8 @@ class Sender:
         elif write and (rank := current_rank(self.resolver) if rank is None else rank):
             request.passing = (rank,)
 
-        # 3. Send it, through the store's throttle if the store is behind. A read that waits on purpose bypasses the
-        # throttle, because its delay says nothing about the store's load.
+        # 3. Send it, through the store's throttle if the store is behind. A request that waits on purpose bypasses
+        # the throttle, because its delay says nothing about the store's load.
         throttle = self.throttles.get((address, write))
         if throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
             throttle = self._slow_down(address, write=write)
@@ -343,7 +370,8 @@ class Sender:
         sent_s = 0.0 if throttle is None else self.pool.clock.now()
         try:
             if write:
-                future = stream.submit(request, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
+                doubt_s = WRITE_DOUBT_S + waits_s
+                future = stream.submit(request, deadline=deadline, doubt_s=doubt_s, more=more, waits=waits_s > 0)
             else:
                 silence_s = self._silence_s.get(region.region_id, SILENCE_S) + waits_s
                 was_silent_before = region.region_id in self._silence_s

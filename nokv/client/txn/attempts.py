@@ -13,19 +13,20 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from itertools import islice
 from typing import Any
 
-from nokv._ext.base.scopes import Scope
+from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.losses import Losses, check_attempts
 from nokv.api.types import Isolation, Range, Timeout
+from nokv.api.waiting import CONTENDED_KEYS_MAX, Turn, WaitingQueue
 from nokv.client.backend import Backend, Claim
 from nokv.client.keyspaces import stored_ranges
 from nokv.client.readset import ReadSet
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import family_around
-from nokv.env.contention import KeyQueues, Turn
 from nokv.errors import Closed, Conflict
 
 __all__ = ["Attempts"]
@@ -38,7 +39,7 @@ class Attempts:
     result of its function then does not count, whatever that has done with the Conflict, and all further attempts
     read a snapshot. So does the last attempt, which leaves none that could make up for it.
 
-    After a conflict the call queues for the key (env/contention.py). The first in the queue pauses instead. A
+    After a conflict the call queues for its turn (api/waiting.py). The first in the queue pauses instead. A
     call with priority does neither, but waits for its claim."""
 
     _last: AsyncClusterTransaction | None = None
@@ -49,15 +50,15 @@ class Attempts:
     _wait: Callable[[Coroutine[Any, Any, None]], None]  # that of `run`
 
     def __init__(
-        self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: Timeout, isolation: Isolation
+        self, backend: Backend, turns: WaitingQueue, attempts_max: int, timeout_s: Timeout, isolation: Isolation
     ) -> None:
         if attempts_max < 1:
             check_attempts(attempts_max)
         self._backend = backend
         self._scope = Scope(backend)
         self._attempts_max = attempts_max
-        self._queues = queues
-        self._turn = Turn(queues)  # this call's place in the queue of a key
+        self._queued_keys = turns.queue.claims.by_key
+        self._turn = Turn(turns)
         self._left = attempts_max  # the attempts that have not begun
         self._timeout_s = timeout_s
         self._isolation = isolation
@@ -131,10 +132,10 @@ class Attempts:
         # `outdated` is the Conflict to raise. Ctrl-C and cancellation are no Exception, and pass unchanged.
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
-        # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one, or
-        # has priority.
-        if self._queues.queues and self._left and self._turn.may_queue and self._claim is None:
-            last.gives_way_on = self._queues.queues
+        # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one, has
+        # queued itself, or has priority.
+        if self._queued_keys and self._left and self._turn.ticket is None and not current_rank(self._backend):
+            last.gives_way_on = self._queued_keys
 
     def _give_up_laziness(self, error: Conflict) -> None:
         """Raise `error` unless it says that the last attempt was outdated."""
@@ -145,13 +146,13 @@ class Attempts:
 
     # -- between two attempts -----------------------------------------------------------------------------------------
     def _pause(self, error: Conflict) -> None:
-        """Wait for priority, or in the queue of the key that was in conflict, or else back off."""
+        """Wait for priority, or for the turn at the keys that were in conflict, or else back off."""
         losses = self._note_loss(error)
         if losses.refused_s:
             time.sleep(losses.refused_s)
         if losses.wants_priority:
             self._wait(self._take_priority(losses))
-        elif not self._turn.wait(self._lost_on()):
+        elif not self._turn.wait(self._contended_keys()):
             time.sleep(self._pause_s())
 
     async def _pause_async(self, error: Conflict) -> None:
@@ -160,7 +161,7 @@ class Attempts:
             await asyncio.sleep(losses.refused_s)
         if losses.wants_priority:
             await self._take_priority(losses)
-        elif not await self._turn.wait_async(self._lost_on()):
+        elif not await self._turn.wait_async(self._contended_keys()):
             await asyncio.sleep(self._pause_s())
 
     def _note_loss(self, error: Conflict) -> Losses:
@@ -182,7 +183,6 @@ class Attempts:
 
     async def _take_priority(self, losses: Losses) -> None:
         self._lazy = False
-        self._turn.leave()
         if self._claim is None:
             self._claim = self._backend.new_claim(self._scope)
             self._backoff = None  # The pauses begin anew, because other writers wait during them.
@@ -190,9 +190,15 @@ class Attempts:
             await asyncio.sleep(self._pause_s())
         await self._claim.take(losses.claim, losses.hold_s, self._timeout_s)
 
-    def _lost_on(self) -> bytes | None:
-        """Return the key on which the latest attempt has had its conflict, or None if that is not known."""
-        return None if self._last is None else self._last.lost_on
+    def _contended_keys(self) -> list[bytes]:
+        """Return the key of the latest conflict, and others that the attempt has read and written.
+
+        There are none inside a function with priority, because the calls in the queue may be waiting for that."""
+        last, reads = self._last, self._reads
+        if last is None or last.lost_on is None or current_rank(self._backend):
+            return []
+        updated = (key for key in last.lost_writes if reads is None or key in reads.values)
+        return [last.lost_on, *islice(updated, CONTENDED_KEYS_MAX)]
 
     def _pause_s(self) -> float:
         self._backoff = self._backoff or Backoff(self._backend.deadlines.randrange, base_ms=2, cap_ms=200)

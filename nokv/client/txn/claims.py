@@ -1,7 +1,8 @@
-"""Takes and ends the claim of one call of `run` at the leaders of its keys. nokv/api/losses.py explains claims.
+"""Queues a call of `run` for its claim, or a refused write behind the claims, at the leaders of its keys.
 
-A claim only advises, so a region that cannot take it is left out: its leader may be unreachable, or of a release that
-knows no claims. The attempt then meets that problem by itself, or at worst loses once more.
+nokv/api/losses.py explains claims. The leader answers a message when the wait is over, or else refuses it after
+ANSWER_S, which shows that it is still there. A claim only advises, so a region that cannot take it is left out: its
+leader may be unreachable. The attempt then meets that problem by itself, or at worst loses once more.
 """
 
 from __future__ import annotations
@@ -11,26 +12,31 @@ import contextlib
 from collections.abc import Sequence
 
 from nokv._ext.base.scopes import Scope, current_rank
-from nokv.api.ranges import coarsened
+from nokv.api.fair_queue import NO_RANK
+from nokv.api.ranges import coarsened, merged
 from nokv.api.types import Range, Timeout
 from nokv.client.routing.attempt import Again
+from nokv.client.routing.deadlines import RETRY_S_MIN
 from nokv.client.routing.routes import Route
-from nokv.client.routing.sender import Sender
+from nokv.client.routing.sender import SILENCE_S, Sender
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import in_each_region
 from nokv.cluster.keyspace import KeyRange
-from nokv.cluster.mvcc.claims import ClaimMessage, encode_claim
+from nokv.cluster.mvcc.claims import ANSWER_S, PASSING_RANKS, ClaimKind, ClaimMessage, encode_claim
 from nokv.errors import Claimed, Indeterminate, NoKVError, Unavailable, UsageError
 
-__all__ = ["ClusterClaim"]
+__all__ = ["ClusterClaim", "wait_for_claims"]
 
 RANGES_MAX, BYTES_MAX = 1024, 128 << 10
-"""A larger claim is made coarser."""
+"""A larger set of keys is made coarser."""
 FRESH_S = 0.25
-"""A claim that has taken longer than this is renewed once, so that the attempt has nearly all of its time."""
-PAUSE_SHARE, PAUSE_S_MIN, PAUSE_S_MAX = 1 / 32, 0.002, 0.05
-"""A claim that must wait asks again after this share of its wait so far. Its keys may be idle for that long."""
+"""A claim of several regions that has taken longer than this is renewed once, so that all parts have nearly all of
+their time."""
+PASS_MS = 250
+"""The next claims wait at most this long for a write whose wait is over."""
+POLL_S = 0.02
+"""The pause between two questions to a store of release 0.10.0, which lets no message wait."""
 RELEASE_S = 1.0
 """The time limit for ending a claim, which otherwise expires."""
 
@@ -50,45 +56,11 @@ class ClusterClaim:
         deadlines, scope = self._sender.deadlines, self._scope
         await deadlines.on_loop()
         scope.rank = scope.rank or await self._oracle.timestamp(deadlines.deadline(timeout_s), UNREAD_MS)
-        ranges = [(first, end or b"") for first, end in coarsened(keys, _fits)]
-        first_s = deadlines.now()
-        may_renew = True
-        while True:
-            began_s = deadlines.now()
-            if await self._ask(ranges, hold_s, deadlines.deadline(timeout_s)):
-                if deadlines.now() - began_s < FRESH_S or not may_renew:
-                    return
-                may_renew = False
-            await asyncio.sleep(min(max((deadlines.now() - first_s) * PAUSE_SHARE, PAUSE_S_MIN), PAUSE_S_MAX))
-
-    async def _ask(self, ranges: Sequence[KeyRange], hold_s: float, deadline: float) -> bool:
-        """Send each region its part of the claim. Return False if one of them lets it wait."""
-        holds = True
-
-        async def ask(route: Route, parts: list[KeyRange]) -> None:
-            nonlocal holds
-            claim = ClaimMessage(self._scope.rank, int(hold_s * 1000), [(low, high or None) for low, high in parts])
-            try:
-                await self._send(route, claim, deadline)
-            except Again as again:
-                if not isinstance(again.cause, Claimed):
-                    raise
-                holds = False
-            except Indeterminate as error:  # A claim may be repeated.
-                raise Again(error) from None
-            except UsageError:  # The store knows no claims.
-                return
-            finally:
-                route = self._sender.cache.by_id(route.region.region_id) or route
-                self._routes[route.leader_address] = route
-
-        with contextlib.suppress(Unavailable):
-            await in_each_region(self._sender, ranges, ask, deadline)
-        return holds
-
-    async def _send(self, route: Route, claim: ClaimMessage, deadline: float) -> None:
-        rank = current_rank(self._sender.resolver) or claim.rank  # The scope has ended before a release is sent.
-        await self._sender.attempt(route, encode_claim(claim), write=True, read_ts=0, deadline=deadline, rank=rank)
+        claim = ClaimMessage(scope.rank, int(hold_s * 1000), coarsened(keys, _fits))
+        began_s = deadlines.now()
+        regions = await _queue(self._sender, claim, deadlines.timeout(timeout_s), self._routes)
+        if regions > 1 and deadlines.now() - began_s >= FRESH_S:
+            await _queue(self._sender, claim, deadlines.timeout(timeout_s), self._routes)
 
     async def release(self) -> None:
         """End the claim in the background."""
@@ -103,9 +75,83 @@ class ClusterClaim:
                     self._finishing.start(self._end_at(route))
 
     async def _end_at(self, route: Route) -> None:
-        ended = ClaimMessage(self._scope.rank, 0, [])
+        rank, deadline = self._scope.rank, self._sender.deadlines.now() + RELEASE_S
+        ended = encode_claim(ClaimMessage(rank, 0, [], ClaimKind.POLL))  # Both releases know this kind.
         with contextlib.suppress(Again, NoKVError):
-            await self._send(route, ended, self._sender.deadlines.now() + RELEASE_S)
+            await self._sender.attempt(route, ended, write=True, read_ts=0, deadline=deadline, rank=rank)
+
+
+async def wait_for_claims(sender: Sender, keys: list[Range], deadline: float, cause: NoKVError) -> Scope | None:
+    """See `Backend.wait_for_claims`."""
+    deadlines = sender.deadlines
+    await deadlines.on_loop()
+    rank = 1 + deadlines.randrange(PASSING_RANKS - 1)
+    write = ClaimMessage(rank, PASS_MS, coarsened(merged(keys), _fits), ClaimKind.WRITE)
+    left_s = deadline - deadlines.now()
+    try:
+        async with asyncio.timeout(left_s - min(left_s / 4, RETRY_S_MIN)):  # The write itself needs some time too.
+            await _queue(sender, write, max(left_s, 0), {})
+    except UsageError:  # A store of release 0.10.0 lets no write queue.
+        return None
+    except TimeoutError:
+        raise deadlines.too_late(cause) from cause
+    scope = Scope(sender.resolver).__enter__()
+    scope.rank = rank
+    return scope
+
+
+async def _queue(sender: Sender, message: ClaimMessage, timeout_s: float, routes: dict[str, Route]) -> int:
+    """Send each region its part of the message until all are ready, and return the number of parts.
+
+    `timeout_s` limits the search for the leaders, but not the wait. `routes` gets the stores that were asked."""
+    deadlines = sender.deadlines
+    ranges = [(first, end or b"") for first, end in message.keys]
+    parts = 0
+    is_ready = False
+
+    async def ask(route: Route, of_region: Sequence[KeyRange]) -> None:
+        nonlocal parts, is_ready
+        parts += 1
+        part = message._replace(keys=[(low, high or None) for low, high in of_region])
+        try:
+            await _send(sender, route, part, timeout_s)
+        except Again as again:
+            if not isinstance(again.cause, Claimed):
+                raise
+            is_ready = False
+        except Indeterminate as error:  # The message may be repeated.
+            raise Again(error) from None
+        finally:
+            route = sender.cache.by_id(route.region.region_id) or route
+            routes[route.leader_address] = route
+
+    while not is_ready:
+        parts, is_ready = 0, True
+        with contextlib.suppress(Unavailable):
+            await in_each_region(sender, ranges, ask, deadlines.now() + timeout_s)
+    return parts
+
+
+async def _send(sender: Sender, route: Route, message: ClaimMessage, timeout_s: float) -> None:
+    """Send one message, and return when its wait is over. Raise Again with Claimed if it must be sent again."""
+    deadline = sender.deadlines.now() + ANSWER_S + max(timeout_s, SILENCE_S)
+    rank = current_rank(sender.resolver) or NO_RANK - 1
+
+    async def attempt(sent: ClaimMessage) -> None:
+        commands = encode_claim(sent)
+        await sender.attempt(route, commands, write=True, read_ts=0, deadline=deadline, waits_s=ANSWER_S, rank=rank)
+
+    try:
+        await attempt(message)
+    except UsageError:  # The store is of release 0.10.0.
+        if message.kind is ClaimKind.WRITE:
+            raise
+        try:
+            with contextlib.suppress(UsageError):  # The attempt does without this region's part.
+                await attempt(message._replace(kind=ClaimKind.POLL))
+        except Again:
+            await asyncio.sleep(POLL_S)
+            raise
 
 
 def _fits(keys: list[Range]) -> bool:

@@ -39,7 +39,7 @@ from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl
 from nokv.client.arguments import SMALL_KEYS_MAX, check_step_sizes, is_small
-from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
+from nokv.client.backend import Backend, Commit, Pair, Restarts, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
@@ -541,38 +541,42 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old. A commit
         that has given up its locks for a transaction with priority waits for that in the same way."""
         backend = self.backend
-        backoff = None
+        pauses: Restarts | None = None  # created after the first conflict
         # Range deletes cover the keys that exist at the commit, so start as late as possible if nothing was read.
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
 
         conflicts = restarts = 0
-        while True:
-            try:
-                if commit.writes or commit.cleared:
-                    await backend.commit(commit, deadline)
-                return
-            except Conflict as error:
-                # If the key in conflict was not read, the program would have made the same writes later.
-                is_waiting = isinstance(error.__cause__, Claimed)
-                conflicts += 1
-                restarts += not is_waiting
-                may_be_outdated = (
-                    reads is None
-                    or not backend.compares_values
-                    or (not is_waiting and reads.covers(error.first) and not is_too_old(error))
-                )
-                if commit.has_read and (may_be_outdated or restarts > RESTARTS_MAX):
-                    self.lost_on = error.first
-                    unwrap_conflict(backend, error)
-                    raise
-                if backend.renews_timeout(commit.writes, conflicts):
-                    deadline = self._deadline()
-                backoff = backoff or backend.deadlines.backoff()
-                await backend.deadlines.pause(backoff, deadline, error)
-            commit = await self._begun_now(commit, deadline)
-            if commit.values is None:  # the writes no longer detect what has changed since the snapshot
-                commit = commit._replace(reads=reads)
+        try:
+            while True:
+                try:
+                    if commit.writes or commit.cleared:
+                        await backend.commit(commit, deadline)
+                    return
+                except Conflict as error:
+                    # If the key in conflict was not read, the program would have made the same writes later.
+                    is_waiting = isinstance(error.__cause__, Claimed)
+                    conflicts += 1
+                    restarts += not is_waiting
+                    may_be_outdated = (
+                        reads is None
+                        or not backend.compares_values
+                        or (not is_waiting and reads.covers(error.first) and not is_too_old(error))
+                    )
+                    if commit.has_read and (may_be_outdated or restarts > RESTARTS_MAX):
+                        self.lost_on = error.first
+                        unwrap_conflict(backend, error)
+                        raise
+                    if backend.renews_timeout(commit.writes, conflicts):
+                        deadline = self._deadline()
+                    pauses = pauses or Restarts(backend)
+                    await pauses.pause(error, commit.writes, commit.cleared, deadline)
+                commit = await self._begun_now(commit, deadline)
+                if commit.values is None:  # the writes no longer detect what has changed since the snapshot
+                    commit = commit._replace(reads=reads)
+        finally:
+            if pauses is not None:
+                pauses.close()
 
     async def _begun_now(self, commit: Commit, deadline: float) -> Commit:
         """Return the same commit with a new start timestamp."""

@@ -541,11 +541,11 @@ class SharedDB(SharedCore, DB):
             if self._write_after(batch, sequence, None, check(), sync):
                 return
 
-    def _admit(self, batch: WriteBatch, rank: int = 0) -> int:
+    def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
         _, page = self._membership()
         if not page[Word.CLAIMS] or _is_reserved_by_this_thread(page):  # then the claims' owners wait for this thread
-            return rank
-        return self._claims.admit(self, batch, rank)
+            return arrival
+        return self._claims.admit(self, batch, arrival)
 
     def _watch_source(self) -> _SharedLog:
         return _SharedLog(self)
@@ -729,6 +729,7 @@ class SharedDB(SharedCore, DB):
                 self._set_tail(None)
                 self._forget_page()
                 self._tails.close()
+            self._claims.end_waits()
             if self._member is not None:
                 self._member.leave()
             self._setup.files.let_go()
@@ -822,6 +823,7 @@ class SharedDB(SharedCore, DB):
         self._access = Access(self.path, read_only=False, calls=None)
         self._forget_page()
         self._tails.forked()
+        self._claims = SharedClaims()
         self._dirty = False
         if member is not None and member.maintainer is not None:
             member.maintainer.forked()

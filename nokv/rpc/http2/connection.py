@@ -81,6 +81,10 @@ class Connection(ConnectionBase, asyncio.Protocol):
     def _is_client(self) -> bool:
         return self.ping_s is not None  # Only a client pings.
 
+    def fileno(self) -> int:
+        """Return the descriptor of the socket, or -1 if there is none."""
+        return -1 if self._socket is None else int(self._socket.fileno())
+
     # -- asyncio callbacks ---------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Other event loops have their own transport classes.

@@ -2,15 +2,21 @@
 
 The name is resolved again for each connection. Attempts start a quarter of a second apart and run concurrently (RFC
 8305). Each covers TCP, TLS and SETTINGS, so a dead or frozen address delays the next only by that interval.
+
+The child of a fork gives up its copies of these connections. A server would otherwise not notice the death of the
+parent, and keep what it holds for that client, such as the priority of a transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import itertools
+import os
 import socket
 import ssl
+import weakref
 from collections.abc import Callable
 
 from nokv.env.descriptors import fill_standard_descriptors
@@ -22,6 +28,8 @@ from nokv.rpc.threads import in_own_thread
 __all__ = ["dial"]
 
 STAGGER_S = 0.25
+
+_descriptors: weakref.WeakKeyDictionary[Connection, tuple[int, os.stat_result]] = weakref.WeakKeyDictionary()
 
 
 async def dial(
@@ -111,6 +119,8 @@ async def _attempt(
             await loop.create_connection(lambda: conn, *sockaddr)
         else:
             await wait_for_handshake(loop.create_connection(lambda: TlsTransport(conn, context, name), *sockaddr))
+        if (number := conn.fileno()) >= 0:
+            _descriptors[conn] = number, os.fstat(number)
         await decided.wait()
         if not conn.alive:
             raise ConnectionError(conn.core.broken or conn.core.goaway_reason or "the server is going away")
@@ -118,3 +128,16 @@ async def _attempt(
         conn.abort()
         raise
     return conn
+
+
+def _after_fork_in_child() -> None:
+    """Put a placeholder on each connection's descriptor. The inherited socket objects still own those numbers."""
+    for number, opened in list(_descriptors.values()):
+        with contextlib.suppress(OSError):  # The connection has been closed.
+            if os.path.samestat(os.fstat(number), opened):
+                with socket.socket() as unconnected:
+                    os.dup2(unconnected.fileno(), number, inheritable=False)
+    _descriptors.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

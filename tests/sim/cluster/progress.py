@@ -8,6 +8,11 @@ moving   The same, if each attempt reads another key, and a writer follows it.
 hang     An attempt with priority hangs, or its client dies. A write of its key waits no longer than promised.
 chain    Long calls follow each other with priority and without a gap, and a small write still gets through.
 locks    A write of two regions waits for a claim in one, and must not keep the claim's owner from its key in the other.
+burst    Dozens of short calls begin at once in one or two clients. They take turns, and few of them need priority.
+wide     Calls of several clients keep having priority over one cell or another, and a write of all cells gets through.
+
+Without a fault, every put and every call of `run` in these scenes must end within a time that follows from the rules of
+the queue (nokv/api/fair_queue.py).
 
 The ledger (ledger.py) checks meanwhile that each call takes effect once, and that the commits are serializable.
 """
@@ -18,10 +23,14 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from nokv._ext.base.scopes import current_rank
+from nokv.api.fair_queue import NO_RANK, FairQueue, Ticket
 from nokv.api.losses import HOLD_S, Losses
+from nokv.api.waiting import Turn
 from nokv.client.txn.commit import Committer
 from nokv.cluster.raftstore.kv import claims
 from nokv.errors import Claimed, Conflict
@@ -32,12 +41,15 @@ from tests.sim.values import Violation
 __all__ = ["PROGRESS_MUTANTS", "ProgressSim"]
 
 ATTEMPTS_MAX = 10
-SCENES = ("stream", "stream", "stream", "locks", "moving", "hang", "chain")
+SCENES = ("stream", "stream", "stream", "locks", "moving", "hang", "chain", "burst", "wide")
 FAULTS = ("crash_leader", "crash_store", "cut_one", "cut_from_stores")
 CHAINED_CALLERS = 8
 PLAY_S = 60.0
 RETRY_S = 0.6
-"""A refused write is repeated within this time."""
+"""The requests of one attempt or write take at most this long, if nothing holds them up."""
+BURST_CALLS, BURST_WORK_S = 24, 0.01
+ROUND_S = 0.1
+"""A short attempt takes at most this long."""
 
 Read = Callable[[Any], Awaitable[dict[bytes, bytes | None]]]
 
@@ -52,6 +64,9 @@ class ProgressSim(LedgerSim):
         super().__init__(seed)
         self.work_s = self.random.uniform(0.1, 0.25)
         self._has_priority = False  # True once a long call has had priority
+        self._long_calls = 0  # those under way
+        self._long_calls_max = 0
+        self._put_s = HOLD_S + 2 * (self.work_s + 0.2) + RETRY_S if self.scene == "hang" else 2 * self.work_s + RETRY_S
 
     def _play(self) -> None:
         self.faults._carry(0.0, 0.0, self.faults.delay_s)
@@ -70,6 +85,11 @@ class ProgressSim(LedgerSim):
         while not condition():
             await asyncio.sleep(0.05)
 
+    def _check_wait(self, call: str, began_s: float, limit_s: float) -> None:
+        waited_s = self.loop.time() - began_s
+        if not self.has_fault and waited_s > limit_s * (1 + self.drift):
+            raise Violation(f"{call} has waited {waited_s:.2f} s, but {limit_s:.2f} s are allowed")
+
     # -- the callers --------------------------------------------------------------------------------------------------
     async def _run_long(self, writer: Writer, read: Read, written: Callable[[], list[bytes]]) -> bool:
         """Make one long call. Return False if it has failed because of a fault."""
@@ -82,6 +102,9 @@ class ProgressSim(LedgerSim):
                 await asyncio.sleep(self.work_s)
                 txn.put_many(attempt.writes)
 
+            began_s = self.loop.time()
+            self._long_calls += 1
+            self._long_calls_max = max(self._long_calls_max, self._long_calls)
             try:
                 await writer.db.run(function, attempts_max=ATTEMPTS_MAX)
             except Conflict as error:
@@ -90,6 +113,11 @@ class ProgressSim(LedgerSim):
                 if not self.has_fault:
                     raise Violation(f"a long call has failed without a fault: {error}") from None
                 raise
+            finally:
+                self._long_calls -= 1
+            # Each attempt may wait for one holder, and the claim for two attempts of each other call.
+            rounds = 2 * len(entry.attempts) + 2 * self._long_calls_max
+            self._check_wait("a long call", began_s, rounds * (self.work_s + ROUND_S))
             self.faults.counts[f"commits_at_attempt_{len(entry.attempts):02}"] += 1
 
         position = len(self.ledger.entries)
@@ -102,17 +130,24 @@ class ProgressSim(LedgerSim):
 
     async def _write_small(self, writer: Writer) -> None:
         while True:
+            began_s = self.loop.time()
             await writer.one()
+            self._check_wait("a small write", began_s, 2 * ATTEMPTS_MAX * (self.work_s + ROUND_S))
             await asyncio.sleep(writer.rng.uniform(0.2, 0.9) * self.work_s)
 
-    async def _put(self, writer: Writer, key: bytes) -> None:
-        """Put one cell, which must succeed."""
+    async def _put(self, writer: Writer, *keys: bytes) -> None:
+        """Put these cells, which must succeed after two attempts of the calls that hold them."""
 
         async def put(entry: Entry) -> None:
+            began_s, writes = self.loop.time(), writer._attempt(entry, list(keys)).writes
             try:
-                await writer.db.put(key, writer._attempt(entry, [key]).writes[key], timeout_s=15)
+                if len(keys) == 1:
+                    await writer.db.put(keys[0], writes[keys[0]], timeout_s=15)
+                else:
+                    await writer.db.put_many(writes, timeout_s=15)
             except NOT_NOW as error:
                 raise Violation(f"a small write has failed without a fault: {error}") from None
+            self._check_wait("a write", began_s, self._put_s)
 
         await writer.call(put)
 
@@ -199,8 +234,8 @@ class ProgressSim(LedgerSim):
         await self._until(lambda: self._has_priority)
         before = commits()
         await self._until(self._start(lambda writer: self._put(writer, key)).done)
-        # It may wait for one call of each caller, and for those that commit during its own last pause.
-        if (calls := commits() - before) > CHAINED_CALLERS + RETRY_S / self.work_s:
+        # It waits for the call that holds the key. Others may commit while the new client connects.
+        if (calls := commits() - before) > 1 + RETRY_S / self.work_s:
             raise Violation(f"a write has waited for {calls} calls that follow each other")
 
     async def _locks(self) -> None:
@@ -227,14 +262,67 @@ class ProgressSim(LedgerSim):
         if (waited_s := self.loop.time() - began_s) > HOLD_S:
             raise Violation(f"a write has waited {waited_s:.1f} s for a long call that waits for its lock")
 
+    async def _burst(self) -> None:
+        cells, with_priority = self.random.sample(CELLS, self.random.choice((2, 4, 10))), set()
 
-def _waits_for_all(take: Any) -> Any:
-    def waiting(store: Any, message: Any, request: Any, own_rank: int) -> None:
-        take(store, message, request, own_rank)
-        if len(store._claims) > 1:
-            raise Claimed("another transaction has priority")
+        async def short_call(writer: Writer) -> None:
+            async def short_run(entry: Entry) -> None:
+                async def function(txn: Any) -> None:
+                    if current_rank(txn.backend):
+                        with_priority.add(id(entry))
+                    attempt = writer._attempt(entry, keys)
+                    attempt.seen = await _get(keys, txn)
+                    await asyncio.sleep(BURST_WORK_S)
+                    txn.put_many(attempt.writes)
 
-    return waiting
+                keys, began_s = writer.rng.sample(cells, 2), self.loop.time()
+                try:
+                    await writer.db.run(function)
+                except NOT_NOW as error:
+                    raise Violation(f"a short call has failed without a fault: {error}") from None
+                self._check_wait("a short call", began_s, BURST_CALLS * ROUND_S)
+
+            await writer.call(short_run)
+
+        async def burst(writer: Writer) -> None:
+            await asyncio.gather(*(short_call(writer) for _ in range(BURST_CALLS // clients)))
+
+        clients = self.random.choice((1, 2))
+        bursts = [self._start(burst) for _ in range(clients)]
+        await self._until(lambda: all(each.done() for each in bursts))
+        if len(with_priority) > BURST_CALLS // 4 * clients:
+            raise Violation(f"{len(with_priority)} short calls of {clients} clients have needed priority")
+
+    async def _wide(self) -> None:
+        cells = self.random.sample(CELLS, 3)
+
+        async def long_calls(key: bytes, writer: Writer) -> None:
+            await asyncio.sleep(writer.rng.random() * self.work_s)
+            while True:
+                await self._run_long(writer, lambda txn: _get([key], txn), lambda: [key])
+
+        for key in cells * 2:
+            self._start(partial(long_calls, key))
+        for _ in range(2):
+            self._has_priority = False
+            await self._until(lambda: self._has_priority)
+            await self._until(self._start(lambda writer: self._put(writer, *CELLS)).done)
+
+
+def _waits_for_later_claims(holder_against: Any) -> Any:
+    return lambda queue, write, now_s: holder_against(queue, Ticket(write.rank, write.keys, is_write=True), now_s)
+
+
+def _waits_for_all(_claim_before: Any) -> Any:
+    return lambda queue, claim: next((other for other in queue.claims.tickets if other is not claim), None)
+
+
+def _never_expires(take: Any) -> Any:
+    return lambda store, message, *others: take(store, message._replace(hold_ms=3_600_000), *others)
+
+
+def _ignores_connections(has_ended: Any) -> Any:
+    return lambda place, now_s: has_ended(replace(place, request=replace(place.request, stream=None)), now_s)
 
 
 def _keeps_locks(give_way: Any) -> Any:
@@ -243,11 +331,12 @@ def _keeps_locks(give_way: Any) -> Any:
 
 PROGRESS_MUTANTS = {
     "claims_hold_no_write": ((claims.StoreClaims, "check", lambda _: lambda *_: None),),
-    "claims_hold_their_owner": ((claims.StoreClaims, "check", lambda check: lambda *a: check(*a[:2], claims.NO_RANK)),),
+    "claims_hold_their_owner": ((claims.StoreClaims, "check", lambda check: lambda *a: check(*a[:2], NO_RANK)),),
     "claims_do_not_grow": ((Losses, "_extend_claim", lambda _: lambda *_: None),),
-    "claims_wait_for_each_other": ((claims.StoreClaims, "take", _waits_for_all),),
-    "claims_never_expire": ((claims._Claim, "has_ended", lambda ended: lambda claim, _: ended(claim, 0)),),
-    "claims_outlive_connections": ((claims._Claim, "has_ended", lambda _: lambda claim, ns: ns >= claim.until_ns),),
-    "refused_writers_are_forgotten": ((claims, "_has_waited_since_before", lambda _: lambda *_: False),),
+    "claims_wait_for_each_other": ((FairQueue, "_claim_before", _waits_for_all),),
+    "claims_never_expire": ((claims.StoreClaims, "take", _never_expires),),
+    "claims_outlive_connections": ((claims._Place, "has_ended", _ignores_connections),),
+    "writes_wait_for_later_claims": ((FairQueue, "holder_against", _waits_for_later_claims),),
+    "calls_take_no_turns": ((Turn, "_queue", lambda _: lambda *_: None),),
     "refused_commits_keep_their_locks": ((Committer, "_give_way", _keeps_locks),),
 }

@@ -16,7 +16,7 @@ import pytest
 
 import nokv
 import nokv.aio
-from nokv.env import contention
+from nokv.api import waiting
 from nokv.env.files import OsFiles
 from nokv.errors import Conflict
 from tests.support.another_writer import as_another_task
@@ -176,7 +176,7 @@ async def test_transactions(db: nokv.aio.AsyncDB) -> None:
 async def test_runs_that_do_not_conflict_with_each_other_are_repeated_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: bool, kind: str
 ) -> None:
-    monkeypatch.setattr(contention, "STALL_S", 3600)
+    monkeypatch.setattr(waiting, "TURN_S", 3600)
     names = ["a", "b", "c"]
     have_read = asyncio.Barrier(len(names) + 1)
     was_changed = asyncio.Event()

@@ -8,7 +8,6 @@ import time
 from collections import Counter
 from datetime import datetime, timedelta
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +16,7 @@ import nokv.aio
 from nokv._ext.base.scopes import Scope
 from nokv.aio.threads import Host
 from nokv.api import typed
-from nokv.engine import claims
+from nokv.api.fair_queue import Ticket
 from nokv.engine.write.writer import Writer
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
@@ -502,14 +501,9 @@ async def test_run_reads_what_a_cancelled_write_has_stored(db, monkeypatch):
 
 
 async def test_update_stores_all_of_a_generator_whose_own_write_waits_for_priority(db, tmp_path, monkeypatch):
-    with nokv.open(tmp_path / "other") as other, Scope(other) as scope:
-        scope.rank = 1
-        other._claims.take(other, scope.rank, [(b"", None)], hold_s=60)
-        scope.rank = 0
-        ends_the_claim = SimpleNamespace(
-            monotonic_ns=time.monotonic_ns, sleep=lambda _: other._claims.release(other, 1)
-        )
-        monkeypatch.setattr(claims, "time", ends_the_claim)
+    with nokv.open(tmp_path / "other") as other, Scope(other):
+        other._claims.take(other, claim := Ticket(1, [(b"", None)], hold_s=60))
+        monkeypatch.setattr(other._claims, "wait", lambda _: other._claims.release(other, claim))
 
         def pairs():
             other.put(b"progress", b"1")

@@ -2,33 +2,37 @@
 
 import asyncio
 import contextlib
-import threading
 from types import SimpleNamespace
 
 import pytest
 
+from nokv.api.fair_queue import Ticket
+from nokv.api.waiting import WaitingQueue
 from nokv.client.backend import conflict_on
 from nokv.client.txn import attempts
 from nokv.client.txn.attempts import Attempts
-from nokv.env import contention
-from nokv.env.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict
 from tests.unit.client.test_txn_parts import virtual
 from tests.unit.client.test_txn_requests import Backend
 
 
 class Caller:
-    """A blocking call of `run` whose commits lose on `keys`. Each wait in a queue runs the next of `meanwhile`."""
+    """A blocking call of `run` whose commits lose on `keys`. Each wait in a queue ends the turn that it waits for."""
 
     def __init__(self, monkeypatch, *keys):
-        self.queues, self.keys, self.waits, self.meanwhile = KeyQueues(), list(keys), [], []
+        self.turns, self.keys, self.waits = WaitingQueue(lambda: 0.0), list(keys), []
         monkeypatch.setattr(attempts, "time", SimpleNamespace(sleep=self.waits.append))
-        monkeypatch.setattr(contention, "threading", SimpleNamespace(Event=lambda: Signal(self), RLock=threading.RLock))
+        monkeypatch.setattr(self.turns, "wait", self._wait)
+
+    def _wait(self, ticket):
+        while not ticket.is_ready:
+            self.waits.append("queue")
+            self.turns.leave(ticket.blocker)
 
     def run(self, function=lambda txn: "result"):
         backend = Backend()
         backend.commits_by_value = True
-        return Attempts(backend, self.queues, 20, None, None).run(function, self._blocking, asyncio.run)
+        return Attempts(backend, self.turns, 20, None, None).run(function, self._blocking, asyncio.run)
 
     def _blocking(self, txn):
         def commit():
@@ -39,40 +43,18 @@ class Caller:
         return contextlib.nullcontext(SimpleNamespace(closed=False, commit=commit, rollback=txn.forget, inner=txn))
 
 
-class Signal:
-    def __init__(self, caller):
-        self.caller, self.is_set = caller, False
-
-    def set(self):
-        self.is_set = True
-
-    def wait(self, timeout_s):
-        self.caller.waits.append(("queue", timeout_s))
-        if self.caller.meanwhile:
-            self.caller.meanwhile.pop(0)()
-        return self.is_set
-
-
 def test_the_first_in_a_queue_pauses_ever_longer_up_to_a_limit(monkeypatch):
     caller = Caller(monkeypatch, *[b"k"] * 9)
-    assert caller.run() == "result" and not caller.queues.queues
+    assert caller.run() == "result" and not caller.turns.queue.claims.tickets
     assert caller.waits == [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.1, 0.1]
 
 
-def test_a_blocking_call_waits_in_a_queue_for_as_long_as_it_moves(monkeypatch):
+def test_a_blocking_call_waits_for_the_earlier_calls_and_then_keeps_its_turn(monkeypatch):
     caller = Caller(monkeypatch, b"k", b"k")
-    for signal in (Signal(caller), Signal(caller)):
-        caller.queues.join(b"k", signal)
-        caller.meanwhile.append(lambda signal=signal: caller.queues.leave(b"k", signal))
-    assert caller.run() == "result" and not caller.queues.queues
-    assert caller.waits == [("queue", STALL_S), ("queue", STALL_S), 0.001]
-
-
-def test_a_blocking_call_that_has_left_a_stalled_queue_joins_no_other(monkeypatch):
-    caller = Caller(monkeypatch, b"k", b"k")
-    caller.queues.join(b"k", stuck := Signal(caller))
-    assert caller.run() == "result" and list(caller.queues.queues[b"k"]) == [stuck]
-    assert caller.waits == [("queue", STALL_S), 0.001]
+    for rank in (-2, -1):
+        caller.turns.join(Ticket(rank, [(b"k", b"k\0")]))
+    assert caller.run() == "result" and not caller.turns.queue.claims.tickets
+    assert caller.waits == ["queue", "queue", 0.001]
 
 
 def test_a_blocking_call_repeats_an_outdated_attempt_but_not_a_conflict_of_its_function(monkeypatch):
@@ -99,5 +81,7 @@ async def test_an_attempt_reads_without_a_timestamp_only_if_it_can_be_checked_by
     ):
         backend = Backend()
         backend.commits_by_value = by_value
-        await Attempts(backend, KeyQueues(), attempts_max, None, isolation).run_async(lambda txn: txn.get(b"a"))
+        await Attempts(backend, WaitingQueue(lambda: 0.0), attempts_max, None, isolation).run_async(
+            lambda txn: txn.get(b"a")
+        )
         assert backend.calls == calls

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextvars import copy_context
 from functools import partial
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 import nokv
 from nokv._ext.base.scopes import current_rank
 from nokv.client.txn import overlay
-from nokv.cluster.mvcc.claims import is_claim
+from nokv.cluster.mvcc.claims import ClaimKind, is_claim
 from tests.sim.cluster.stage import A, B, Z, play
 
 
@@ -66,21 +67,53 @@ def test_only_the_writes_of_claimed_keys_wait_although_they_share_a_request_with
     play(script)
 
 
-def test_a_store_that_knows_no_claims_only_gives_no_priority():
+def test_priority_works_with_a_store_that_lets_no_message_wait():
     async def script(stage):
         db, other = await stage.client(), await stage.client()
-        attempt = db.backend.sender.attempt
 
-        def as_unknown(route, commands, **options):
-            return attempt(route, b"\x01\x07" + commands[2:] if is_claim(commands) else commands, **options)
+        def as_to_the_previous_release(attempt, route, commands, **options):
+            is_unknown = is_claim(commands) and not commands.startswith(ClaimKind.POLL.value)
+            return attempt(route, b"\x01\x09" + commands[2:] if is_unknown else commands, **options)
 
         async def write_beside(txn):
-            with txn.outside():
-                await other.put(B + b"x", b"")
+            put = outside.run(asyncio.create_task, other.put(A, b"late"))
+            await asyncio.sleep(0.5)
+            assert not put.done()
+            return put
 
-        db.backend.sender.attempt = as_unknown
-        await with_priority(db, other, write_beside)
-        assert await db.get(B) == b""
+        outside = copy_context()
+        for sender in (db.backend.sender, other.backend.sender):
+            sender.attempt = partial(as_to_the_previous_release, sender.attempt)
+        await (await with_priority(db, other, write_beside))
+        assert await db.get_many([A, B]) == [b"late", b""]
+
+    play(script)
+
+
+WRITES = {
+    "put": lambda db: db.put(A, b"1"),
+    "put_many in one region": lambda db: db.put_many({A[:-1]: b"", A: b"1"}),
+    "put_many in several": lambda db: db.put_many({A: b"1", Z: b""}),
+    "increment": lambda db: db.increment(A),
+    "delete_range": lambda db: db.delete_range(A, Z),
+}
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_a_refused_write_sends_nothing_while_it_waits_and_goes_on_at_once(write):
+    async def script(stage):
+        db, other, outside = await stage.client(), await stage.client(), copy_context()
+
+        async def then(txn):
+            waiting = outside.run(asyncio.create_task, write(other))
+            await asyncio.sleep(0.5)
+            attempts = other.backend.stats["attempts"]
+            await asyncio.sleep(1)
+            assert other.backend.stats["attempts"] == attempts and not waiting.done()
+            return waiting
+
+        waiting = await with_priority(db, other, then)
+        await asyncio.wait_for(waiting, 0.15)
 
     play(script)
 

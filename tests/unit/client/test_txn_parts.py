@@ -1,7 +1,6 @@
 """The small parts of the client's transactions, each by itself and in virtual time."""
 
 import asyncio
-import threading
 from contextvars import copy_context
 from types import SimpleNamespace
 
@@ -9,6 +8,8 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.command import WRITE_KEY_MAX
+from nokv.api.fair_queue import Ticket
+from nokv.api.waiting import TURN_S
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.deadlines import Deadlines
@@ -18,7 +19,6 @@ from nokv.client.txn.oracle import AHEAD, FOR_LONG, IDS_MAX, IDS_MIN, IDS_S, TOG
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import Keyspace
-from nokv.env.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
 from tests.sim.cluster.transcript import transcribe
 from tests.sim.control.host import VirtualLoop
@@ -238,19 +238,6 @@ def test_a_read_set_knows_which_keys_it_covers():
 
 
 # -- queues for contended keys ----------------------------------------------------------------------------------------
-def test_only_the_next_in_a_queue_is_woken():
-    queues, signals = KeyQueues(), [threading.Event() for _ in range(4)]
-    assert queues.first(b"k") is None and [queues.join(b"k", one) for one in signals] == [True, False, False, False]
-    for key, signal in ((b"other", signals[0]), (b"k", threading.Event()), (b"k", signals[2])):
-        queues.leave(key, signal)
-    assert queues.first(b"k") is signals[0] and not any(one.is_set() for one in signals)
-    queues.leave(b"k", signals[0])
-    assert [one.is_set() for one in signals] == [False, True, False, False]
-    queues.leave(b"k", signals[3])
-    queues.leave(b"k", signals[1])
-    assert queues.queues == {}
-
-
 async def add(txn):
     txn.put(b"n", b"%d" % (int(await txn.get(b"n", b"0")) + 1))
 
@@ -263,20 +250,21 @@ async def test_a_shared_counter_takes_one_attempt_for_each_commit_once_its_calle
 
     await asyncio.gather(*(t.db.run(add) for _ in range(6)), later())
     commits = "".join(t.lines).count("COMMIT_AT_ONCE")
-    assert (await t.other.get(b"n"), commits, t.db.backend.task_queues.queues) == (b"7", 6 + 5 + 1, {})
+    assert (await t.other.get(b"n"), commits, t.db.backend.task_turns.queue.claims.by_key) == (b"7", 6 + 5 + 1, {})
 
 
 @on_a_cluster
-async def test_a_call_leaves_a_queue_that_does_not_move(t):
-    queues, stuck, began_s = t.db.backend.task_queues, asyncio.Event(), now()
-    queues.join(b"n", stuck)
+async def test_a_turn_that_is_not_given_up_expires(t):
+    turns, stuck, began_s = t.db.backend.task_turns, Ticket(0, [(b"n", b"n\0")], TURN_S), now()
+    turns.join(stuck)
     await t.db.run(add, attempts_max=1)  # a last attempt does not give way
     await t.db.run(lambda txn: asyncio.sleep(0, txn.put(b"n", b"5")))  # nor does a write that has read nothing
     assert now() - began_s < 0.1
     for isolation in (None, "snapshot"):
         began_s = now()
+        turns.join(stuck)
         await t.db.run(add, isolation=isolation)
-        assert STALL_S < now() - began_s < STALL_S + 0.1 and list(queues.queues[b"n"]) == [stuck]
+        assert TURN_S < now() - began_s < TURN_S + 0.1 and not turns.queue.claims.tickets
     assert await t.other.get(b"n") == b"7"
 
 
@@ -287,7 +275,7 @@ async def test_the_first_in_a_queue_pauses_between_attempts_and_follows_the_key_
     outside = copy_context()
 
     async def function(txn):
-        queued.append(list(t.db.backend.task_queues.queues))
+        queued.append(list(t.db.backend.task_turns.queue.claims.by_key))
         began.append(now())
         key = b"a" if len(queued) < 5 else b"b"
         await txn.get(key)
@@ -296,7 +284,10 @@ async def test_the_first_in_a_queue_pauses_between_attempts_and_follows_the_key_
 
     with pytest.raises(Conflict):
         await t.db.run(function, attempts_max=6)
-    assert queued == [[], [b"a"], [b"a"], [b"a"], [b"a"], [b"b"]] and t.db.backend.task_queues.queues == {}
+    assert (
+        queued == [[], [b"a"], [b"a"], [b"a"], [b"a"], [b"a", b"b"]]
+        and t.db.backend.task_turns.queue.claims.by_key == {}
+    )
     assert began[4] - began[3] > began[2] - began[1] + 0.001
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
@@ -12,8 +13,11 @@ import pytest
 import nokv
 import nokv.aio
 from nokv._ext.base.scopes import current_rank
+from nokv.aio.handles import on_thread
 from nokv.api import losses
-from nokv.engine import attempts, claims
+from nokv.api.fair_queue import Ticket
+from nokv.engine.claims import Claims
+from nokv.engine.shared import claims as shared_claims
 from tests.support.another_writer import as_another_task, as_another_writer
 from tests.support.waiting import async_until, until
 from tests.unit.engine.shared.processes import Other
@@ -54,14 +58,15 @@ def db(memory_path, shared):
 @pytest.fixture
 def waiters(monkeypatch):
     """The threads that have had to wait for a claim."""
-    threads, wait = set(), claims.wait
+    threads = set()
 
-    def noting(*arguments):
-        threads.add(threading.current_thread())
-        wait(*arguments)
+    def noting(claims, ticket):
+        if not ticket.is_ready:
+            threads.add(threading.current_thread())
+        wait(claims, ticket)
 
-    for module in (claims, attempts):
-        monkeypatch.setattr(module, "wait", noting)
+    wait = Claims.wait
+    monkeypatch.setattr(Claims, "wait", noting)
     return threads
 
 
@@ -154,13 +159,14 @@ def test_a_waiting_write_passes_the_claims_that_came_after_it(db, waiters, start
     def meanwhile(txn):
         waiting = start(db.put, b"k", b"2")
         until(lambda: waiters)
-        assert db._claims.take(db, 1 << 62, [(b"\0k", b"\0l")], 300)  # the claim of a later call
+        db._claims.take(db, later)
         return waiting
 
+    later = Ticket(1 << 62, [(b"\0k", b"\0l")], 300)
     try:
         with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result(60)
     finally:
-        db._claims.release(db, 1 << 62)
+        db._claims.release(db, later)
 
 
 def test_a_failing_function_and_a_close_end_the_wait(db, waiters, start):
@@ -241,7 +247,7 @@ async def test_waiting_tasks_keep_neither_the_loop_nor_its_threads_and_write_onc
     async with nokv.aio.open(memory_path, shared=shared, durability="process", threads=2) as db:
         async with holding(db):
             tasks = [asyncio.create_task(call) for _ in range(4) for call in (db.increment(b"k"), db.run(add))]
-            await async_until(lambda: db._host._held == len(tasks))
+            await async_until(lambda: len(db._target._claims.queue.waiting) == len(tasks))
             assert await db.get_versioned(b"k") != (None, 0) and await db.get(b"k") == b"1"
             await db.put(b"other", b"", sync=True)
         await asyncio.gather(*tasks)
@@ -249,10 +255,11 @@ async def test_waiting_tasks_keep_neither_the_loop_nor_its_threads_and_write_onc
 
         async with holding(db):
             pairs = ((key, b"0") for key in (b"a", b"k"))
-            tasks = [asyncio.create_task(call) for call in (db.update(pairs), commit(), db.put(b"k", b"0"))]
-            await async_until(lambda: db._host._held == len(tasks))
+            more = db.put_many((key, b"0") for key in (b"b", b"k"))
+            tasks = [asyncio.create_task(call) for call in (db.update(pairs), more, commit(), db.put(b"k", b"0"))]
+            await async_until(lambda: len(db._target._claims.queue.waiting) == len(tasks))
         await asyncio.gather(*tasks)
-        assert await db.get_many([b"a", b"k"]) == [b"0", b"0"]
+        assert await db.get_many([b"a", b"b", b"k"]) == [b"0", b"0", b"0"]
 
 
 async def test_a_single_thread_keeps_the_order_of_calls_behind_a_waiting_write(memory_path, shared, waiters):
@@ -267,3 +274,57 @@ async def test_a_cancelled_call_ends_its_claim(memory_path, shared):
     async with nokv.aio.open(memory_path, shared=shared, durability="process") as db, holding(db) as call:
         call.cancel()
         await db.put(b"k", b"2")
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda db: db.put(b"k", b"2"),
+        lambda db: db.put_many((key, b"2") for key in [b"k"]),
+        lambda db: db.update((key, b"2") for key in [b"k"]),
+        lambda db: on_thread(db, lambda blocking: blocking.put(b"k", b"2")),
+    ],
+    ids=["put", "put_many", "update", "on_thread"],
+)
+async def test_a_cancelled_write_leaves_the_queue_and_holds_no_call_up(memory_path, shared, threads, write):
+    async with nokv.aio.open(memory_path, shared=shared, durability="process", threads=threads) as db:
+        queue = db._target._claims.queue
+        async with holding(db):
+            task = asyncio.create_task(write(db))
+            await async_until(lambda: queue.waiting)
+            task.cancel()
+            await asyncio.wait([task])
+            await db.put(b"other", b"", sync=True)
+            assert await db.get(b"k") == b"1" and not queue.waiting
+        assert await db.get(b"k") == b"100"
+
+
+async def test_a_burst_takes_turns_and_needs_no_priority(memory_path, shared, monkeypatch):
+    async def transfer(txn, keys):
+        ranks.append(current_rank(db._target))
+        values = await txn.get_many(keys)
+        if len(ranks) <= calls:
+            await all_have_read.wait()
+        await asyncio.sleep(0)
+        txn.put_many({key: b"%d" % (int(value or 0) + 1) for key, value in zip(keys, values, strict=True)})
+
+    monkeypatch.setattr("nokv.api.waiting.TURN_S", 300)
+    calls, ranks, rng, accounts = 200, [], random.Random(1), [b"%d" % number for number in range(8)]
+    all_have_read = asyncio.Barrier(calls)
+    async with nokv.aio.open(memory_path, shared=shared, durability="process") as db:
+        await asyncio.gather(*(db.run(partial(transfer, keys=rng.sample(accounts, 2))) for _ in range(calls)))
+        assert sum(map(int, await db.get_many(accounts))) == 2 * calls
+    assert len(ranks) < 2.5 * calls and sum(map(bool, ranks)) < calls / 20
+
+
+def test_another_member_is_woken_when_a_claim_ends(memory_path, monkeypatch, waiters, start):
+    def meanwhile(txn):
+        put = start(other.put, b"k", b"2")
+        until(lambda: waiters)
+        return put
+
+    monkeypatch.setattr(shared_claims, "KEEP_S", 300)
+    opened = partial(nokv.open, memory_path, shared=True, durability="process")
+    with opened() as db, opened() as other:
+        with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result(8)

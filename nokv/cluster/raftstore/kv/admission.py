@@ -12,7 +12,7 @@ that has passed them may have to wait before it reaches its replica:
 - a read, until the store knows that the cluster has reached its timestamp (replica/timestamp_gate.py);
 - both, until the store has removed the locks that a committed transaction has on their keys (locks/cleanup.py).
 
-A write of a key that a transaction with priority has claimed is refused, and its client tries again (claims.py).
+A write of a key that a transaction with priority has claimed is refused, and its client queues (claims.py).
 
 The region may change during such a wait, so the request is routed again afterwards. Everything runs on the store's
 thread.
@@ -30,6 +30,7 @@ from typing import cast
 from nokv._ext.cluster.command import check_writes, pack_results, unpack_reads
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
+from nokv.api.fair_queue import NO_RANK
 from nokv.cluster.mvcc.changes import SCAN_CHANGES
 from nokv.cluster.mvcc.claims import decode_claim, is_claim
 from nokv.cluster.mvcc.guards import Guard
@@ -40,7 +41,7 @@ from nokv.cluster.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, 
 from nokv.cluster.raftstore.hosting.router import Router
 from nokv.cluster.raftstore.kv.backlog import WriteBacklog
 from nokv.cluster.raftstore.kv.checked_reads import CheckedReads, RegionRead
-from nokv.cluster.raftstore.kv.claims import NO_RANK, StoreClaims
+from nokv.cluster.raftstore.kv.claims import StoreClaims
 from nokv.cluster.raftstore.kv.spanning_read import SpanningRead
 from nokv.cluster.raftstore.kv.spanning_steps import SpanningSteps
 from nokv.cluster.raftstore.locks.cleanup import CommitCleanup
@@ -84,7 +85,7 @@ class Admission:
     ) -> None:
         self.lock_clients = lock_clients()
         self.backlog = WriteBacklog(runtime.schedule, runtime.now_ns, runtime.busy_clock)
-        self._claims = StoreClaims(runtime.now_ns, self.waiting_writes)
+        self._claims = StoreClaims(runtime, self.waiting_writes)
         self._router = router
         self._timestamps = timestamps
         self._runtime = runtime
@@ -135,7 +136,7 @@ class Admission:
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def _take_claim(self, message: RegionCommands, reply: Reply, stream: ReplyStream | None) -> None:
-        """Answer a claim. Only the leader of its region takes it, but any store ends it."""
+        """Queue a claim or a refused write. Only the leader of its region takes it, but any store ends it."""
         claim = decode_claim(message.commands)
         request = undecoded(message, reply)
         request.stream = stream
@@ -143,8 +144,8 @@ class Admission:
             self._route(message)
             self._claims.take(claim, request, _rank_of(message))
         else:
-            self._claims.end(claim.rank)
-        reply(request, None, pack_results([]), 0)
+            self._claims.end(claim)
+            reply(request, None, pack_results([]), 0)
 
     def _decode_write(
         self, message: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None, guard: Guard | None

@@ -1,167 +1,196 @@
 """The claims at one store: which keys the transactions with priority use, and which writes must wait for them.
 
-nokv/api/losses.py has the design. A claim is kept in memory only, and belongs to the store instead of a region, so that
-it survives splits and merges. A new leader on another store does not know it, which may cost its owner an attempt. It
-ends when its owner says so, when its time is over, or with its owner's connection.
+nokv/api/losses.py has the design, and nokv/api/fair_queue.py the rules. A claim is kept in memory only, and belongs to
+the store instead of a region, so that it survives splits and merges. A new leader on another store does not know it,
+which may cost its owner an attempt. It ends when its owner says so, when its time is over, or with its connection.
 
-The store holds no request back, because one request may carry the writes of many callers. It refuses with `Claimed`,
-and each caller tries again by itself, as after any Busy. A claim that must wait is refused in the same way.
+The store holds no write back, because one request may carry the writes of many callers, and a commit must first give
+up its locks. It refuses with `Claimed`. The caller then queues with a message of its own, as the owner of a claim does,
+and the store answers that message when the wait is over. The write comes again with a rank below all claims.
 
-Claims can follow each other without a gap. So the store remembers the writers that it keeps refusing, and lets them
-pass the claims that have begun to hold since. Everything runs on the store's thread.
+Everything runs on the store's thread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
+from nokv._ext.cluster.command import pack_results
+from nokv.api.fair_queue import FairQueue, Ticket
 from nokv.api.losses import HOLD_S_MAX
 from nokv.api.ranges import coarsened, first_overlap, merged
 from nokv.api.types import Range
-from nokv.cluster.mvcc.claims import RANGES_MAX, ClaimMessage
+from nokv.cluster.mvcc.claims import ANSWER_S, RANGES_MAX, ClaimKind, ClaimMessage
 from nokv.cluster.mvcc.requests import LockRanges, only_finishes
-from nokv.cluster.raftstore.request import KvRequest, ReplyStream, StepRequest, WriteRequest
-from nokv.errors import Busy, Claimed
+from nokv.cluster.raftstore.request import KvRequest, StepRequest, WriteRequest
+from nokv.cluster.raftstore.runtime import Runtime
+from nokv.errors import Busy, Claimed, NoKVError
 
-__all__ = ["NO_RANK", "StoreClaims"]
+__all__ = ["StoreClaims"]
 
-CLAIMS_MAX = 1024
-"""Maximum number of claims. A further one is refused with Busy."""
-WAITERS_MAX = 4096
-"""Maximum number of remembered writers. Further ones wait until no claim holds their keys."""
-STARVED_NS = 250_000_000
-"""A writer that has been refused for this long passes later claims."""
-FORGET_NS = 1_500_000_000
-"""A refused writer that has not come back for this long is forgotten."""
-NO_RANK = 1 << 64
-"""The rank of a write outside any call with priority."""
+PLACES_MAX = 16_384
+"""Maximum number of claims and waiting writes. A further one is refused with Busy."""
+SWEEP_S = 0.1
+"""While there are any, the store looks this often for those that have expired or lost their connection."""
+UNDER_WAY_S = 1.0
+"""A claim waits at most this long for a write that was admitted before it began to hold."""
 
 
-@dataclass(slots=True)
-class _Claim:
+@dataclass(slots=True, eq=False)
+class _Place:
+    """A ticket in the queue, with the messages of its owner."""
+
+    ticket: Ticket
     request: KvRequest
-    """The latest message of its owner."""
-    keys: list[Range] = field(default_factory=list)
-    until_ns: int = 0
-    holds_since_ns: int | None = None
-    """None while it waits for claims of a lower rank. Only later claims wait for it then, and no write."""
-    earlier_writes: set[WriteRequest] = field(default_factory=set)
-    """The writes of its keys that were under way when it began to hold them."""
+    """The latest message."""
+    asked_s: float
+    unanswered: list[tuple[KvRequest, float]] = field(default_factory=list)
+    """The messages that wait, each with the time at which it is refused."""
+    has_seen_writes: bool = False
+    """True once a claim has looked for the writes of its present keys that are under way."""
 
-    def has_ended(self, now_ns: int) -> bool:
-        stream = self.request.stream
-        return now_ns >= self.until_ns or (stream is not None and stream.has_given_up(self.request))
-
-
-@dataclass(slots=True)
-class _Waiter:
-    """The times at which a write of one key from one client was first and last refused."""
-
-    first_ns: int
-    last_ns: int
+    def has_ended(self, now_s: float) -> bool:
+        ticket, stream = self.ticket, self.request.stream
+        if stream is not None and stream.has_given_up(self.request):
+            return True
+        if ticket.is_ready:
+            return now_s >= ticket.until_s or ticket.until_s == float("inf")  # in which case the queue has removed it
+        return not self.unanswered and now_s >= self.asked_s + ANSWER_S + ticket.hold_s
 
 
 class StoreClaims:
     """The claims of one store. `waiting_writes()` yields the writes that it has admitted and not answered."""
 
-    def __init__(self, now_ns: Callable[[], int], waiting_writes: Callable[[], Iterable[WriteRequest]]) -> None:
+    def __init__(self, runtime: Runtime, waiting_writes: Callable[[], Iterable[WriteRequest]]) -> None:
         self.is_active = False
         """False if no write needs to be checked."""
-        self._now_ns = now_ns
+        self._runtime = runtime
         self._waiting_writes = waiting_writes
-        self._claims: dict[int, _Claim] = {}  # by rank
-        self._waiters: dict[ReplyStream | None, dict[bytes, _Waiter]] = {}  # by client and key
-        self._waiter_count = 0  # at least their number
-        self._forget_at_ns = 0
-
-    def end(self, rank: int) -> None:
-        """End a claim, which need not exist."""
-        self._claims.pop(rank, None)
+        self._queue = FairQueue()
+        self._places: dict[tuple[bool, int], _Place] = {}  # by `is_write` and the rank in the message
+        self._notified: dict[_Place, None] = {}
 
     def take(self, message: ClaimMessage, request: KvRequest, own_rank: int) -> None:
-        """Add to a claim, and renew it. Raise Claimed if its owner must wait, and then ask again.
+        """Add the keys of a message to its place in the queue, and answer `request` when that is ready.
 
-        `own_rank` is below the claim's rank inside the function of another call with priority."""
-        rank, hold_ms, keys = message
-        now_ns = self._now_ns()
-        self._drop_ended(now_ns)
-        if rank not in self._claims and len(self._claims) >= CLAIMS_MAX:
-            raise Busy(f"{CLAIMS_MAX:,} transactions have priority at this store already")
+        `own_rank` is that of the caller's priority. It is below a claim's inside the function of another call."""
+        now_s = self._now_s()
+        is_write = message.kind is ClaimKind.WRITE
+        place = self._places.get((is_write, message.rank))
+        if place is None:
+            if len(self._places) >= PLACES_MAX:
+                raise Busy(f"{PLACES_MAX:,} calls have priority or wait for it at this store already")
+            ticket = Ticket(own_rank if is_write else message.rank, [], is_write=is_write)
+            place = self._places[is_write, message.rank] = _Place(ticket, request, now_s)
+            ticket.notify = partial(self._notified.__setitem__, place, None)
+        if not self.is_active:
+            self.is_active = True
+            self._runtime.call_later(SWEEP_S, self._sweep)
 
-        # 1. Record the claim, so that later ones queue behind it.
-        claim = self._claims.setdefault(rank, _Claim(request))
-        self.is_active = True
-        known_keys = claim.keys
-        claim.request = request
-        claim.keys = coarsened(merged([*known_keys, *keys]), lambda ranges: len(ranges) <= RANGES_MAX)
-        claim.until_ns = now_ns + min(hold_ms * 1_000_000, int(HOLD_S_MAX * 1e9))
+        ticket = place.ticket
+        keys = coarsened(merged([*ticket.keys, *message.keys]), lambda ranges: len(ranges) <= RANGES_MAX)
+        if keys != ticket.keys or not ticket.since:
+            ticket.keys, place.has_seen_writes = keys, False
+        ticket.hold_s = min(message.hold_ms / 1000, HOLD_S_MAX)
+        ticket.outer_rank = min(ticket.rank, own_rank)
+        place.request, place.asked_s = request, now_s
+        place.unanswered.append((request, now_s if message.kind is ClaimKind.POLL else now_s + ANSWER_S))
+        self._queue.join(ticket, now_s)
+        self._notified[place] = None
+        self._answer_ready(now_s)
+        self._refuse_due(place, now_s)
 
-        # 2. Let it wait for the earlier claims of its keys.
-        for other_rank, other in self._claims.items():
-            if other_rank < min(rank, own_rank) and first_overlap(other.keys, claim.keys) is not None:
-                claim.holds_since_ns = None
-                raise Claimed("an earlier transaction has priority over these keys")
-
-        # 3. Let it wait for the writes under way, which might otherwise commit after its snapshot.
-        if claim.holds_since_ns is None or claim.keys != known_keys:
-            claim.holds_since_ns = now_ns if claim.holds_since_ns is None else claim.holds_since_ns
-            claim.earlier_writes = {
-                write for write in self._waiting_writes() if first_overlap(claim.keys, _written(write)) is not None
-            }
-        elif claim.earlier_writes:
-            claim.earlier_writes.intersection_update(self._waiting_writes())
-        if claim.earlier_writes:
-            raise Claimed("earlier writes of these keys are under way")
+    def end(self, message: ClaimMessage) -> None:
+        """End a claim or the wait of a write, which need not exist."""
+        self._remove((message.kind is ClaimKind.WRITE, message.rank))
 
     def check(self, request: WriteRequest, rank: int) -> None:
         """Raise Claimed if a claim below `rank` holds one of the keys that the request writes."""
-        now_ns = self._now_ns()
-        self._drop_ended(now_ns)
-        written = _written(request)
-        waiters = self._waiters.get(request.stream, {})
-        for claim_rank, claim in self._claims.items():
-            if claim.holds_since_ns is None or claim_rank >= rank:
-                continue
-            key = first_overlap(claim.keys, written)
-            if key is not None and not _has_waited_since_before(waiters.get(key), claim.holds_since_ns):
-                self._note_refusal(request.stream, key, now_ns)
-                left_s = (claim.until_ns - now_ns) / 1e9
-                raise Claimed(f"a call of run has priority over the key, for at most {left_s:.0f} s more")
-        if waiters:  # This writer has had its turn.
-            for key, _ in written:
-                waiters.pop(key, None)
+        if (True, rank) in self._places:  # This write has waited, and the next claim waits for it in turn.
+            _after_answer(request, partial(self._remove, (True, rank)))
+            return
+        now_s = self._now_s()
+        holder = self._queue.holder_against(Ticket(rank, merged(_written(request)), is_write=True), now_s)
+        if holder is not None:
+            raise Claimed(f"a call of run has priority over the key, for at most {holder.until_s - now_s:.0f} s more")
 
-    def _note_refusal(self, stream: ReplyStream | None, key: bytes, now_ns: int) -> None:
-        if (waiter := self._waiters.get(stream, {}).get(key)) is not None:
-            waiter.last_ns = now_ns
-        elif self._waiter_count < WAITERS_MAX:
-            self._waiters.setdefault(stream, {})[key] = _Waiter(now_ns, now_ns)
-            self._waiter_count += 1
+    def _now_s(self) -> float:
+        return self._runtime.now_ns() / 1e9
 
-    def _drop_ended(self, now_ns: int) -> None:
-        """Forget the claims that have ended, and now and then the writers that have stopped trying."""
-        for rank in [rank for rank, claim in self._claims.items() if claim.has_ended(now_ns)]:
-            del self._claims[rank]
-        if now_ns >= self._forget_at_ns:
-            self._forget_at_ns = now_ns + STARVED_NS
-            recent = {
-                stream: {key: waiter for key, waiter in waiters.items() if now_ns - waiter.last_ns < FORGET_NS}
-                for stream, waiters in self._waiters.items()
-            }
-            self._waiters = {stream: waiters for stream, waiters in recent.items() if waiters}
-            self._waiter_count = sum(map(len, self._waiters.values()))
-        self.is_active = bool(self._claims or self._waiters)
+    def _remove(self, name: tuple[bool, int]) -> None:
+        if (place := self._places.pop(name, None)) is not None:
+            self._refuse_due(place, float("inf"))
+            self._leave(place.ticket)
+
+    def _leave(self, ticket: Ticket) -> None:
+        now_s = self._now_s()
+        self._queue.leave(ticket, now_s)
+        self._answer_ready(now_s)
+
+    def _answer_ready(self, now_s: float) -> None:
+        """Answer the messages whose wait the latest change of the queue has ended."""
+        while self._notified:
+            place, _ = self._notified.popitem()
+            ticket = place.ticket
+            if ticket.is_ready and ticket.since and not place.has_seen_writes:
+                place.has_seen_writes = True
+                self._queue_behind_writes(ticket, now_s)
+            if ticket.is_ready:
+                unanswered, place.unanswered = place.unanswered, []
+                for request, _ in unanswered:
+                    request.reply(request, None, pack_results([]), 0)
+
+    def _queue_behind_writes(self, claim: Ticket, now_s: float) -> None:
+        """Let a claim wait for the writes under way, which might otherwise commit after its snapshot."""
+        for write in list(self._waiting_writes()):
+            if not write.answered and first_overlap(claim.keys, written := _written(write)) is not None:
+                passed = Ticket(0, merged(written), UNDER_WAY_S, is_write=True)
+                self._queue.join(passed, now_s)
+                leave = partial(self._leave, passed)
+                _after_answer(write, leave)
+                self._runtime.call_later(UNDER_WAY_S, leave)
+        self._queue.join(claim, now_s)
+
+    def _refuse_due(self, place: _Place, now_s: float) -> None:
+        """Refuse the messages that have waited long enough. The owner asks again, and keeps its place meanwhile."""
+        due = [request for request, due_s in place.unanswered if due_s <= now_s]
+        if due:
+            place.unanswered = [(request, due_s) for request, due_s in place.unanswered if due_s > now_s]
+            for request in due:
+                request.reply(request, Claimed("an earlier transaction has priority over these keys"), b"", 0)
+
+    def _sweep(self) -> None:
+        now_s = self._now_s()
+        for name, place in list(self._places.items()):
+            if place.has_ended(now_s):
+                self._remove(name)
+            elif place.unanswered:
+                if place.ticket.due_s <= now_s:
+                    self._queue.review(place.ticket, now_s)
+                    self._answer_ready(now_s)
+                self._refuse_due(place, now_s)
+        self.is_active = bool(self._places)
+        if self.is_active:
+            self._runtime.call_later(SWEEP_S, self._sweep)
 
 
-def _has_waited_since_before(waiter: _Waiter | None, time_ns: int) -> bool:
-    return waiter is not None and waiter.first_ns < time_ns and waiter.last_ns - waiter.first_ns >= STARVED_NS
+def _after_answer(request: KvRequest, then: Callable[[], None]) -> None:
+    """Call `then` once the request has been answered."""
+    reply = request.reply
+
+    def answer(answered: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+        reply(answered, error, results, commit_ts)
+        then()
+
+    request.reply = answer
 
 
 def _written(request: WriteRequest) -> list[Range]:
     """Return the ranges to which a request brings new writes. Steps that finish a transaction bring none."""
     if not isinstance(request, StepRequest):
-        return [(key, key + b"\0") for key in sorted(request.touched_keys())]
+        return [(key, key + b"\0") for key in request.touched_keys()]
     ranges: list[Range] = []
     for step in request.step.parts:
         if isinstance(step, LockRanges):
