@@ -43,9 +43,9 @@ ROWS = (
 )
 """The kind and number of the callers, and the number of keys."""
 WAIT_S = 0.002
-CALLS = {"directory": 6000, "waiting": 400, "cluster": 400}
+CALLS = {"directory": 4000, "waiting": 400, "cluster": 400}
 """The calls of a row, unless it has more callers. Those that are cheap are many, so that the row can be measured."""
-LIMIT_S = 4.0
+LIMIT_S = 6.0
 
 is_stopped = mmap.mmap(-1, 1)  # a flag that forked callers share
 
@@ -192,7 +192,8 @@ def with_processes(row: Row, place: str, marker: str) -> tuple[float, int]:
     def call(caller: int) -> None:
         with open_store(row, place) as db:
             calls = row.draw(caller)
-            make_calls(db, row, [[b"warm %d" % caller]])
+            barrier.wait()
+            make_calls(db, row._replace(wait_s=WAIT_S), [[b"warm"]] * 3)  # A first conflict imports modules.
             barrier.wait()
             barrier.wait()
             failed.put(make_calls(db, row, calls))
@@ -203,6 +204,7 @@ def with_processes(row: Row, place: str, marker: str) -> tuple[float, int]:
     processes = [context.Process(target=call, args=(caller,)) for caller in range(row.callers)]
     for process in processes:
         process.start()
+    barrier.wait()
     barrier.wait()
     with stopwatch(marker) as spent_s:  # The children have this process's command line.
         barrier.wait()
@@ -258,10 +260,13 @@ def measure(rows: list[Row], folder: str) -> None:
 
 
 # -- the comparison ---------------------------------------------------------------------------------------------------
-def results_of(python: str, rows: list[Row]) -> list[tuple[float, int]]:
+def results_of(python: str, rows: list[Row], rounds: int) -> list[tuple[float, int]]:
+    """Return the least time of each row, and its failed calls in all rounds."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [python, "-P", __file__, "--measure", json.dumps(rows), folder]
-        return list(map(json.loads, subprocess.check_output(command, cwd=folder).splitlines()))
+        command = [python, "-P", __file__, "--measure", json.dumps(rows * rounds), folder]
+        results = list(map(json.loads, subprocess.check_output(command, cwd=folder).splitlines()))
+    by_row = [results[position :: len(rows)] for position in range(len(rows))]
+    return [(min(spent_s for spent_s, _ in each), sum(failed for _, failed in each)) for each in by_row]
 
 
 def main() -> None:
@@ -269,6 +274,7 @@ def main() -> None:
     parser.add_argument("other_python", help="The interpreter that has the other release.")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES)
     parser.add_argument("--rows", nargs="+", default=ROWS, metavar="KIND:CALLERS:KEYS")
+    parser.add_argument("--rounds", type=int, default=1, help="Measure each row this often, and take the least time.")
     arguments = parser.parse_args()
 
     print("| store | callers | keys | wait | other, s | this, s | ratio | failed calls, other / this |")
@@ -282,7 +288,8 @@ def main() -> None:
         ]
         if not rows:
             continue
-        others, ours = results_of(arguments.other_python, rows), results_of(sys.executable, rows)
+        others = results_of(arguments.other_python, rows, arguments.rounds)
+        ours = results_of(sys.executable, rows, arguments.rounds)
         for row, (other_s, other_failed), (own_s, own_failed) in zip(rows, others, ours, strict=True):
             callers, wait = f"{row.callers:,} {row.kind}", "yes" if row.wait_s else "no"
             times = f"{other_s:.3f} | {own_s:.3f} | {own_s / other_s:.2f}"

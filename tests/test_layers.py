@@ -159,7 +159,7 @@ NETWORK_FILES = frozenset(
         "nokv/dashboard/drills.py",
         "nokv/dashboard/server.py",
         "nokv/dashboard/service.py",
-        "nokv/api/waiting.py",
+        "nokv/env/waiting.py",
         "nokv/env/pacing.py",
         "nokv/gateways/etcd/front/json_gateway.py",
         "nokv/gateways/etcd/front/snapshot.py",

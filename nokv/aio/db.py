@@ -5,6 +5,7 @@ A cancelled write has either happened completely or not at all. A cancelled `clo
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -144,7 +145,7 @@ class AsyncDB(Reads, Writes):
             attempts.note_loss(txn, error)
         else:
             await self._host.call(partial(attempts.note_loss, txn, error))
-        await attempts.wait_async(scope, self._host.call)
+        await attempts.wait_async(scope, self._host.call, asyncio.sleep)
 
     async def family(self, name: str, *, create: bool = False) -> AsyncFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""

@@ -42,6 +42,8 @@ WARN_S = 20.0
 """A call that has been losing for this long logs a warning."""
 GIVE_UP_LOSSES, GIVE_UP_S = 10, 60.0
 """A call gives up when it has lost this often, and for this long."""
+PAUSE_S, PAUSE_S_MAX = 0.002, 0.1
+"""The pause after the second loss, and the longest one. Each is three times the one before."""
 REFUSED_S, REFUSED_S_MAX = 0.1, 1.0
 """The first and the longest pause while a region keeps refusing new snapshots, which it may do for a few seconds."""
 SHOWN_KEY_BYTES = 64
@@ -87,6 +89,13 @@ class Losses:
     def hold_s(self) -> float:
         """The time for which the next attempt may hold other writers up."""
         return min(HOLD_S + 2 * self._longest_s, HOLD_S_MAX)
+
+    @property
+    def pause_s(self) -> float:
+        """The longest pause before an attempt without priority, for a call that cannot take turns with its rivals.
+
+        Calls of several processes that all tried again at once would lose so quickly that each would need priority."""
+        return 0.0 if self.count < 2 else min(PAUSE_S * 3.0 ** min(self.count - 2, 10), PAUSE_S_MAX)
 
     @property
     def refused_s(self) -> float:

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Isolation, Range, Timeout
-from nokv.api.waiting import WaitingQueue
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
 from nokv.client.hold import Hold
@@ -28,6 +27,7 @@ from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.retry import Backoff
 from nokv.cluster.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
+from nokv.env.waiting import WaitingQueue
 from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from nokv.api.derived import run_transaction
 from nokv.api.fair_queue import Ticket
 from nokv.api.losses import Losses
 from nokv.api.types import Range
-from nokv.api.waiting import Turn
 from nokv.engine.claims import Claims, TaskWrite
 from nokv.engine.transaction import Transaction, contended_keys
+from nokv.env.waiting import Turn
 from nokv.errors import Conflict
 
 __all__ = ["Attempts"]
@@ -73,17 +73,26 @@ class Attempts:
             claim = self._take_claim(scope)
             if may_wait:
                 self._claims.wait(claim)
-        elif may_wait:
-            self._turn.wait(self._contended)
+        elif may_wait and not self._turn.wait(self._contended) and (pause_s := self._pause_s()):
+            time.sleep(pause_s)
         self._attempt_began_s = time.monotonic()
 
-    async def wait_async(self, scope: Scope, on_thread: Callable[..., Awaitable[Ticket]]) -> None:
+    async def wait_async(
+        self, scope: Scope, on_thread: Callable[..., Awaitable[Ticket]], sleep: Callable[[float], Awaitable[None]]
+    ) -> None:
         """Like `_wait`, for a task. `on_thread(function, *arguments)` makes a call that may wait for a lock."""
         if self.wants_priority:
             await self._claims.wait_async(await on_thread(self._take_claim, scope))
-        else:
-            await self._turn.wait_async(self._contended)
+        elif not await self._turn.wait_async(self._contended) and (pause_s := self._pause_s()):
+            await sleep(pause_s)
         self._attempt_began_s = time.monotonic()
+
+    def _pause_s(self) -> float:
+        """Return the pause of a call that has the turn. Only one in a shared directory has rivals outside its queue."""
+        if not self._contended or self._turn.is_awaited or not self._claims.is_shared:
+            return 0.0
+        jitter = time.monotonic_ns() // 1000 % 64 / 128  # `random` would disturb a program that has seeded it.
+        return self._losses.pause_s * (1 - jitter)
 
     def _take_claim(self, scope: Scope) -> Ticket:
         claim = self._claim = self._claim or Ticket(time.monotonic_ns(), [])

@@ -18,11 +18,13 @@ from nokv._ext.base.budget import refuse_inline
 from nokv._ext.base.scopes import Held, announce_claims, current_rank, written_ranges
 from nokv.api.fair_queue import NO_RANK, Ticket
 from nokv.api.ranges import merged
-from nokv.api.waiting import WaitingQueue
+from nokv.env.waiting import WaitingQueue
 
 
 class Claims(WaitingQueue):
     """The claims of a directory that one process writes. The methods get the database, which no part may refer to."""
+
+    is_shared = False
 
     def __init__(self) -> None:
         super().__init__(time.monotonic)

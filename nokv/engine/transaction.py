@@ -31,9 +31,9 @@ from nokv.api.derived import TransactionMethods
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
-from nokv.api.waiting import CONTENDED_KEYS_MAX
 from nokv.engine.handles import refuse_copy
 from nokv.env.ports import Buffer
+from nokv.env.waiting import CONTENDED_KEYS_MAX
 from nokv.errors import Conflict
 
 __all__ = ["Range", "Transaction", "split_range"]

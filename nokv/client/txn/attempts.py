@@ -20,13 +20,13 @@ from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.losses import Losses, check_attempts
 from nokv.api.types import Isolation, Range, Timeout
-from nokv.api.waiting import CONTENDED_KEYS_MAX, Turn, WaitingQueue
 from nokv.client.backend import Backend, Claim
 from nokv.client.keyspaces import stored_ranges
 from nokv.client.readset import ReadSet
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import family_around
+from nokv.env.waiting import CONTENDED_KEYS_MAX, Turn, WaitingQueue
 from nokv.errors import Closed, Conflict
 
 __all__ = ["Attempts"]
@@ -39,7 +39,7 @@ class Attempts:
     result of its function then does not count, whatever that has done with the Conflict, and all further attempts
     read a snapshot. So does the last attempt, which leaves none that could make up for it.
 
-    After a conflict the call queues for its turn (api/waiting.py). The first in the queue pauses instead. A
+    After a conflict the call queues for its turn (env/waiting.py). The first in the queue pauses instead. A
     call with priority does neither, but waits for its claim."""
 
     _last: AsyncClusterTransaction | None = None

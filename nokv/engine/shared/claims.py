@@ -15,7 +15,6 @@ import contextlib
 import itertools
 import math
 import struct
-import threading
 import time
 import weakref
 from typing import Any, NamedTuple, cast
@@ -28,6 +27,7 @@ from nokv.api.types import Range
 from nokv.engine.claims import Claims
 from nokv.engine.shared.folder import PAGE_BYTES, Word
 from nokv.env.locks import collector_paused
+from nokv.env.threads import ShieldedThread
 from nokv.errors import Busy, Closed
 
 __all__ = ["Claim", "SharedClaims", "decode_claims", "encode_claims"]
@@ -61,6 +61,8 @@ class Claim(NamedTuple):
 
 class SharedClaims(Claims):
     """The claims of all processes, as one member sees them. The page's lock is taken before the queue's mutex."""
+
+    is_shared = True
 
     def __init__(self) -> None:
         super().__init__()
@@ -176,11 +178,14 @@ class SharedClaims(Claims):
             if had_keeper or not self.queue.waiting:
                 return had_keeper
             self._has_keeper = True
-        keeper = threading.Thread(target=self._run_keeper, args=(weakref.ref(db),), name="nokv-claims", daemon=True)
+        keeper = ShieldedThread(target=self._run_keeper, args=(weakref.ref(db),), name="nokv-claims", daemon=True)
         try:
             keeper.start()
         except RuntimeError:  # There is no thread to be had, so the waiters go on when their blockers expire.
             self._has_keeper = False
+        except BaseException:  # The thread may begin all the same, but a second keeper does no harm.
+            self._has_keeper = False
+            raise
         return False
 
     def _run_keeper(self, reference: weakref.ref[Any]) -> None:

@@ -30,9 +30,9 @@ from typing import Any
 from nokv._ext.base.scopes import current_rank
 from nokv.api.fair_queue import NO_RANK, FairQueue, Ticket
 from nokv.api.losses import HOLD_S, Losses
-from nokv.api.waiting import Turn
 from nokv.client.txn.commit import Committer
 from nokv.cluster.raftstore.kv import claims
+from nokv.env.waiting import Turn
 from nokv.errors import Claimed, Conflict
 from tests.sim.cluster.ledger import CELLS, Entry, LedgerSim, Writer, _get, _scan
 from tests.sim.cluster.ordered import NOT_NOW

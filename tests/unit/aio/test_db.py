@@ -16,7 +16,7 @@ import pytest
 
 import nokv
 import nokv.aio
-from nokv.api import waiting
+from nokv.env import waiting
 from nokv.env.files import OsFiles
 from nokv.errors import Conflict
 from tests.support.another_writer import as_another_task

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from nokv.api.fair_queue import Ticket
-from nokv.api.waiting import WaitingQueue
 from nokv.client.backend import conflict_on
 from nokv.client.txn import attempts
 from nokv.client.txn.attempts import Attempts
+from nokv.env.waiting import WaitingQueue
 from nokv.errors import Conflict
 from tests.unit.client.test_txn_parts import virtual
 from tests.unit.client.test_txn_requests import Backend

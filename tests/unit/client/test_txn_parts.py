@@ -9,7 +9,6 @@ import pytest
 import nokv
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.fair_queue import Ticket
-from nokv.api.waiting import TURN_S
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.deadlines import Deadlines
@@ -19,6 +18,7 @@ from nokv.client.txn.oracle import AHEAD, FOR_LONG, IDS_MAX, IDS_MIN, IDS_S, TOG
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import Keyspace
+from nokv.env.waiting import TURN_S
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
 from tests.sim.cluster.transcript import transcribe
 from tests.sim.control.host import VirtualLoop

@@ -20,6 +20,7 @@ class Backend(Stores):
     mode, compares_values, has_priority = "cluster", True, False
     expiries_of = backend_module.Backend.expiries_of
     renews_timeout = backend_module.Backend.renews_timeout
+    wait_for_claims = backend_module.Backend.wait_for_claims
 
     def __init__(self, data=()):
         self.data, self.calls, self.commits, self.given, self.conflicts = dict(data), [], [], [], []

@@ -309,7 +309,7 @@ async def test_a_burst_takes_turns_and_needs_no_priority(memory_path, shared, mo
         await asyncio.sleep(0)
         txn.put_many({key: b"%d" % (int(value or 0) + 1) for key, value in zip(keys, values, strict=True)})
 
-    monkeypatch.setattr("nokv.api.waiting.TURN_S", 300)
+    monkeypatch.setattr("nokv.env.waiting.TURN_S", 300)
     calls, ranks, rng, accounts = 200, [], random.Random(1), [b"%d" % number for number in range(8)]
     all_have_read = asyncio.Barrier(calls)
     async with nokv.aio.open(memory_path, shared=shared, durability="process") as db:

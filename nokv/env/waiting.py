@@ -104,6 +104,11 @@ class Turn:
     def __init__(self, turns: WaitingQueue) -> None:
         self._turns = turns
 
+    @property
+    def is_awaited(self) -> bool:
+        """True if other calls queue behind this one."""
+        return self.ticket is not None and bool(self.ticket.followers)
+
     def wait(self, keys: Collection[bytes]) -> bool:
         """Wait for the calls that have lost on one of the keys earlier. Return False if there are none."""
         if (ticket := self._queue(keys)) is not None:
