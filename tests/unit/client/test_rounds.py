@@ -330,7 +330,7 @@ async def one_counter(stage):
             order.append(caller)
 
     await asyncio.gather(*map(count, range(12)))
-    assert await db.get(A) == b"36" and not db.backend.task_queues.queues
+    assert await db.get(A) == b"36" and not db.backend.task_turns.queue.claims.tickets
     assert tap.requests.count("COMMIT_AT_ONCE") <= 36 + 2
     assert len(set(order[:13])) == 12  # every caller commits once before the winner has committed three times
 
@@ -358,7 +358,7 @@ async def nested_runs(stage):
     may_begin = asyncio.Event()
     later = asyncio.create_task(later_calls())
     await db.run(outer)
-    assert await db.get(A) == b"3" and not db.backend.task_queues.queues
+    assert await db.get(A) == b"3" and not db.backend.task_turns.queue.claims.tickets
 
 
 async def recreated_family(stage):
