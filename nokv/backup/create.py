@@ -9,6 +9,7 @@ backup, and returns when that has been read back and committed. With `full` it s
 from __future__ import annotations
 
 import shlex
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -17,10 +18,10 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 import nokv
-from nokv.backup.catalog import Catalog, read_catalog
+from nokv.backup.catalog import Catalog, read_catalog, read_histories
 from nokv.backup.changes import Page, Source
 from nokv.backup.listing import Backup
-from nokv.backup.placement import Sighting
+from nokv.backup.placement import Sighting, is_successor
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
 from nokv.backup.storage import Storage, list_backups
@@ -263,22 +264,34 @@ def open_repository(place: Repository, *, must_exist: bool) -> Storage:
 def name_of_directory(storage: Storage, path: str, earlier: Catalog | None = None) -> tuple[str, Catalog]:
     """Return the default name of a directory as a source, and the catalog that was read to find it.
 
-    That is HOST:PATH. A container gets a new host name with each start, so a database keeps the name under which it,
-    or the one from which it was restored, has been backed up from the same path."""
+    That is HOST:PATH. A container gets a new host name with each start, so a directory keeps the name under which it,
+    or the one that it replaces, has been backed up from the same path. A copy on another machine gets its own."""
     name = location_of(path)
     try:
         catalog = read_catalog(storage, earlier)
         identity = read_identity(OsFiles(), path, 0)
     except NotFound, FileNotFoundError:  # The first backup creates the repository.
         return name, Catalog()
+
+    # 1. Find the sources that may be its own, the newest first.
+    sources = catalog.sources(catalog.committed())
     databases = {identity.database, *(branch.database for branch in identity.branches[-1:])} - {0}
-    names = [
-        backup.name
-        for backup in sorted(catalog.committed(), key=lambda backup: backup.id)
-        if backup.name == name
-        or (backup.history and backup.history.database in databases and _path_in(backup.name) == _path_in(name))
+    related = [
+        (backup.name, backup.history.location)
+        for backup in sorted(catalog.committed(), key=lambda backup: backup.id, reverse=True)
+        if backup.history and backup.history.database in databases and _path_in(backup.name) == _path_in(name)
     ]
-    return name if name in names or not names else names[-1], catalog
+    if name in sources:
+        return name, catalog
+    if used := next((other for other, location in related if location == name), None):
+        return used, catalog
+
+    # 2. Take one in which no other directory has gone on.
+    for other in dict.fromkeys(other for other, _ in related):
+        histories = read_histories(storage, catalog, sources[other])
+        if is_successor(histories, identity, read_stretches(OsFiles(), path, sys.maxsize)):
+            return other, catalog
+    return name, catalog
 
 
 def _path_in(name: str) -> str:

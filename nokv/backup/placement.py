@@ -98,6 +98,29 @@ def place(histories: Histories, seen: Sighting) -> Lineage:
     )
 
 
+def is_successor(histories: Histories, identity: Identity, stretches: Sequence[Stretch]) -> bool:
+    """Return True if a directory is the one that these histories were stored from, or has been restored in its place.
+
+    This only chooses a default source, so a copy that has every stored write does not count."""
+
+    def has_tip(history: History) -> bool:
+        last = history.tip.stretch
+        return last is None or last_shared([last], stretches) == last.end
+
+    def is_stored_in(database: int) -> bool:
+        return any(
+            (one.lineage.database, one.lineage.incarnation) == (database, identity.incarnation) and has_tip(one)
+            for one in histories.all
+        )
+
+    if not identity.branches or any(one.lineage.database == identity.database for one in histories.all):
+        return is_stored_in(identity.database)
+    branch = identity.branches[-1]
+    if branch.reason == RESTORE:
+        return all(one.tip.position <= branch.known.get(one.id, -1) for one in histories.current())
+    return is_stored_in(branch.database)
+
+
 def _place_cluster(histories: Histories, seen: Sighting) -> _Place:
     """Place a cluster or etcd. Its location is its id, and its incarnation rises with a recovery."""
     identity = seen.identity

@@ -321,6 +321,32 @@ def test_a_container_keeps_its_default_source_under_new_host_names(monkeypatch):
     assert create_from_open_directory("staging", "place").backup.name.endswith("/staging")
 
 
+@pytest.mark.parametrize("origin", ["copy", "image", "restore"])
+def test_another_machine_with_the_same_path_has_its_own_default_source(monkeypatch, origin):
+    def work_on(host, name=None):
+        monkeypatch.setattr("socket.gethostname", lambda: name or host)
+        Path(host).rename("data")
+        write("data", host.encode())
+        backup = create_from_open_directory("data", "place").backup
+        Path("data").rename(host)
+        return backup.name.partition(":")[0]
+
+    if origin == "image":
+        monkeypatch.setattr("nokv.env.files.OsFiles.identity", with_one_inode(OsFiles.identity))
+    write("production")
+    work_on("production")
+    restore("place", "staging") if origin == "restore" else shutil.copytree("production", "staging")
+    if origin != "copy":  # These look like a container that has restarted, until the original goes on.
+        work_on("production")
+    assert work_on("staging") == "staging"
+    assert work_on("production") == "production"
+    assert work_on("staging", name="renamed") == "staging"
+    prune("place", keep_last=1)
+    assert {one.name: newest(source=one.name) for one in read_catalog(open_storage("place")).backups} == {
+        f"{host}:{Path('data').resolve()}": host.encode() for host in ("production", "staging")
+    }
+
+
 @pytest.mark.parametrize("is_pruned", [False, True])
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("has_same_path", [False, True])
