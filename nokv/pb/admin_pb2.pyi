@@ -404,7 +404,7 @@ class RestartPosture(_message.Message):
     def __init__(self, state: _Optional[str] = ..., region_count: _Optional[int] = ..., raft_group_count: _Optional[int] = ..., missing_raft_pointers: _Optional[_Iterable[int]] = ..., pending_root_events: _Optional[int] = ...) -> None: ...
 
 class ExecutionStatusResponse(_message.Message):
-    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known", "figures", "release", "overloaded", "unserved", "snapshot_bytes_owed", "catch_up", "waiting_writes")
+    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known", "figures", "release", "overloaded", "unserved", "snapshot_bytes_owed", "catch_up", "waiting_writes", "heard_fence")
     class StartsKnownEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -441,6 +441,7 @@ class ExecutionStatusResponse(_message.Message):
     SNAPSHOT_BYTES_OWED_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_FIELD_NUMBER: _ClassVar[int]
     WAITING_WRITES_FIELD_NUMBER: _ClassVar[int]
+    HEARD_FENCE_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     mode: str
     last_admission: _containers.RepeatedCompositeFieldContainer[Admission]
@@ -463,7 +464,8 @@ class ExecutionStatusResponse(_message.Message):
     snapshot_bytes_owed: _containers.ScalarMap[int, int]
     catch_up: CatchUp
     waiting_writes: _containers.RepeatedCompositeFieldContainer[WaitingWrites]
-    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., overloaded: _Optional[bool] = ..., unserved: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., snapshot_bytes_owed: _Optional[_Mapping[int, int]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., waiting_writes: _Optional[_Iterable[_Union[WaitingWrites, _Mapping]]] = ...) -> None: ...
+    heard_fence: int
+    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., overloaded: _Optional[bool] = ..., unserved: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., snapshot_bytes_owed: _Optional[_Mapping[int, int]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., waiting_writes: _Optional[_Iterable[_Union[WaitingWrites, _Mapping]]] = ..., heard_fence: _Optional[int] = ...) -> None: ...
 
 class WaitingWrites(_message.Message):
     __slots__ = ("region_id", "state", "requests")

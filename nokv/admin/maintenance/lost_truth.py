@@ -106,6 +106,7 @@ async def ask_stores(admin: Admin, addresses: Mapping[int, str]) -> tuple[list[S
             status.token,
             status.newest_timestamp,
             is_converted=NEWEST_FORMAT in status.release.enabled,
+            heard_fence=status.heard_fence,
         )
 
     reports = await admin.each(ask(Store(store_id, address)) for store_id, address in sorted(addresses.items()))

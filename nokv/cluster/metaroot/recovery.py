@@ -56,8 +56,10 @@ IDS_AHEAD = 1 << 20
 """How far a recovery raises the fence of the ids."""
 TIMESTAMPS_AHEAD = compose(2_400)
 """A coordinator's window. Its successor waits this long for the fence, so the cluster's time does not jump ahead."""
+LEAD_MIN = 2 * TIMESTAMPS_AHEAD
+"""How far the lost fence may be beyond the last known one, even if that was recorded just before the loss."""
 LEAD_MAX = compose(60_000)
-"""A recovery raises the fence by at most this beyond the clock and the known fence, whichever clock was wrong."""
+"""The most that a recovery adds to both the clock and the known fence. It adds this if the clock is behind."""
 REJOINS_AHEAD = 16
 """How often a member may have rejoined in the events that are lost."""
 GENERATIONS_BEGIN_MS = 1_577_836_800_000
@@ -81,6 +83,7 @@ class StoreReport:
     token: str = ""
     newest_timestamp: int = 0
     is_converted: bool = False
+    heard_fence: int = 0  # the last fence of the timestamps that it has heard since its start
 
 
 @dataclass(slots=True)
@@ -236,8 +239,7 @@ def rebuild(
         machine = RootMachine()
         ids = [report.store.store_id for report in reports] + [region.region_id for region in surveyed.regions]
         ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
-        newest = max((report.newest_timestamp for report in reports), default=0)
-        events.append(_fences(max(ids, default=0), newest + TIMESTAMPS_AHEAD, time_ms))
+        events.append(_fences(max(ids, default=0), _reported_fence(reports, time_ms), time_ms))
         member = MemberRecord(directory, own.peer_id)
         _start_new_log(workdir, files, raftlog, machine, events, member, INITIAL_TERM, INITIAL_INDEX + 1, time_ms)
         return machine
@@ -270,13 +272,23 @@ def _members(own: RootPeer, others: Mapping[int, str], generation: int) -> list[
 def _lost_fence(machine: RootMachine, time_ms: int) -> int:
     """Return the fence that the lost events may have reached, even in a cluster whose time is ahead of the clock.
 
-    The cluster's time has advanced by no more than the time since the last fence that the log knows."""
+    The cluster's time has advanced by no more than the time since the last fence that the log knows. A clock that is
+    before that record cannot measure this time."""
     known = machine.state.tso_fence
     reached = known + TIMESTAMPS_AHEAD
     for record in machine.records:
         if isinstance(record.event, AllocatorFenced) and record.event.allocator is Allocator.TSO and record.time_ms:
-            reached = record.event.fence + compose(time_ms - record.time_ms)
+            passed_ms = time_ms - record.time_ms
+            reached = record.event.fence + (max(compose(passed_ms), LEAD_MIN) if passed_ms >= 0 else LEAD_MAX)
     return min(max(reached, known + 1), max(known, compose(time_ms)) + LEAD_MAX)
+
+
+def _reported_fence(reports: Sequence[StoreReport], time_ms: int) -> int:
+    """Like `_lost_fence`, from what the stores know. Readers may have had later timestamps than any commit."""
+    committed = max((report.newest_timestamp for report in reports), default=0)
+    if heard := max((report.heard_fence for report in reports), default=0):
+        return max(committed, heard) + LEAD_MIN
+    return committed + (LEAD_MAX if committed > compose(time_ms) else TIMESTAMPS_AHEAD)
 
 
 def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:

@@ -71,6 +71,12 @@ class HeardTimestamps:
         """Note that the coordinator that has just named `timestamp` has this fence. Its successors start above it."""
         self._fenced = (timestamp, fence, self._clock.monotonic_ns())
 
+    @property
+    def fence(self) -> int:
+        """The last fence that a coordinator has named, or 0."""
+        _, fence, _ = self._fenced
+        return fence
+
     def lower_bound(self) -> int:
         """Return a timestamp below every one that any coordinator will hand out from now on."""
         timestamp, fence, heard_ns = self._fenced

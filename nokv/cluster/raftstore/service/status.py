@@ -124,6 +124,7 @@ def execution_status(
     response.unserved.extend(map(region_to_pb, store.replicas.unserved()))
     response.token = link.claim.identity.token
     response.newest_timestamp = max((peer.applied.max_ts for peer in store.hosted()), default=0)
+    response.heard_fence = store.timestamps.fence
     response.starts_known.update(store.storage.other_stores.starts_known)
     return response
 

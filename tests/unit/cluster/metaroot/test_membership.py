@@ -9,6 +9,7 @@ import asyncio
 import os
 import random
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +21,8 @@ from nokv.cluster.metaroot.audit import audit
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.directory import read_stopped
 from nokv.cluster.metaroot.events import (
+    Allocator,
+    AllocatorFenced,
     HandoffClosed,
     HandoffConfirmed,
     LeaseGranted,
@@ -40,6 +43,7 @@ from nokv.cluster.multiraft.membership.directory import (
     write_incarnations,
     write_member,
 )
+from nokv.cluster.timestamps import compose, physical_ms
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
 from nokv.rpc.region import Peer, Region, RegionEpoch, Store
@@ -550,6 +554,43 @@ async def test_a_lost_truth_is_rebuilt_from_the_stores(tmp_path: Path) -> None:
     finally:
         await client.close()
         await server.stop()
+
+
+@pytest.mark.long(ci=True)
+async def test_a_recovery_stays_above_a_lost_fence_if_the_clock_is_behind(tmp_path: Path) -> None:
+    async with Roots(tmp_path, 1) as roots, asyncio.timeout(90):
+        client = roots.client()
+        await client.append([LeaseGranted("c", "c:1", 1, 1_000), HandoffConfirmed("c", 1, 7, 9)])
+        known = compose(time.time_ns() // 1_000_000 + 2_400)
+        await client.append([AllocatorFenced(Allocator.TSO, known, 1)])
+        fenced_ms = (await client.read(1))[-1].time_ms
+        await client.close()
+        await roots.stop(1)
+
+    def lead_ms(passed_ms):
+        workdir = shutil.copytree(tmp_path / "root-1", tmp_path / f"after{passed_ms}")
+        machine = recover(str(workdir), OsFiles(), directory="d", time_ms=fenced_ms + passed_ms)
+        return physical_ms(machine.state.tso_fence - known)
+
+    assert lead_ms(-3_600_000) == lead_ms(-5_000) == 60_000  # It cannot tell how much it has missed.
+    assert lead_ms(10) >= 2_400  # The others may have committed the next fence without it.
+    assert 30_000 <= lead_ms(30_000) < 50_000
+
+
+@pytest.mark.parametrize(
+    ("commit_ms", "heard_ms", "least_ms", "most_ms"),
+    [
+        (80_000, 90_000, 100_000, 102_400),  # The cluster's time was that of the clock.
+        (80_000, 140_000, 142_400, 145_000),  # It was ahead, and had only readers.
+        (120_000, 0, 180_000, 180_000),  # It was ahead, and its stores have restarted.
+    ],
+)
+def test_a_rebuild_stays_above_a_cluster_that_was_ahead(tmp_path, commit_ms, heard_ms, least_ms, most_ms):
+    report = StoreReport(Store(1, "s:1"), (EAST,), "c1", 7, "token", compose(commit_ms), heard_fence=compose(heard_ms))
+    machine = rebuild(
+        str(tmp_path), OsFiles(), [report], node_id=1, address="r:1", cluster_id="c1", directory="d", time_ms=100_000
+    )
+    assert least_ms <= physical_ms(machine.state.tso_fence) <= most_ms
 
 
 SURVEYS: list[tuple[str, list[tuple[Region, ...]], list[int], int, int]] = [
