@@ -7,7 +7,9 @@ objects that it holds are as good as global variables. Any other layer may exist
 import dis
 import functools
 import hashlib
+import inspect
 import sys
+import traceback
 from itertools import zip_longest
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -74,7 +76,7 @@ def _chain(function: Any) -> list[Any]:
 def _defined(chain: list[Any]) -> list[Any]:
     """Return the callables whose layers are global."""
     innermost = chain[-1]
-    if type(innermost) is not FunctionType or "<" in innermost.__code__.co_qualname:  # `<locals>` or `<lambda>`
+    if type(innermost) is not FunctionType or _is_nested(innermost):
         return []
     first, *others = innermost.__code__.co_qualname.split(".")
     found = innermost.__globals__.get(first)
@@ -83,7 +85,31 @@ def _defined(chain: list[Any]) -> list[Any]:
     # If the module has the function already, further decorators were added later, perhaps once for each customer.
     if (published := _chain(found)) and published[-1] is innermost:
         return published
+    # Its name may also lead elsewhere, as to the object that a framework's decorator has put in its place.
+    if len(chain) == 1 or not _is_being_defined(innermost):
+        return [innermost]
     return [each for each in chain if not isinstance(each, MethodType) and hasattr(each, "__qualname__")]
+
+
+def _is_nested(function: FunctionType) -> bool:
+    """Return True for a lambda, and for a function that another function defines."""
+    code = function.__code__
+    if "<" in code.co_qualname:  # `<locals>` or `<lambda>`
+        return True
+    # A `global` statement hides the outer function from the name. Type parameters set the flag too.
+    return bool(code.co_flags & inspect.CO_NESTED) and "." not in code.co_qualname and not function.__type_params__
+
+
+def _is_being_defined(function: FunctionType) -> bool:
+    """Return True if a module or a class is applying the decorators that stand above `function`."""
+    code = function.__code__
+    last_line = max(line or 0 for _, _, line in code.co_lines())
+    lines = range(code.co_firstlineno, last_line + 1)  # The first one is that of the first decorator.
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        is_body = frame.f_globals is function.__globals__ and not frame.f_code.co_flags & inspect.CO_OPTIMIZED
+        if is_body and frame.f_code.co_filename == code.co_filename and line in lines:
+            return True
+    return False
 
 
 def _variables(function: FunctionType) -> dict[str, Any]:

@@ -595,3 +595,68 @@ def test_the_decorated_function_of_a_module_has_the_same_keys_in_each_process(ca
             exec("@cache.memoize()\n@decorate\ndef total(connection, day): ...", vars(shop))  # noqa: S102
             keys.add(shop.total.__cache_key__(1))
     assert len(keys) == 1
+
+
+SERVICE = """
+import functools, types
+
+def inject(account):
+    return lambda function: functools.wraps(function)(lambda: function(account))
+
+@lambda function: types.SimpleNamespace(run=function)
+def task(account):
+    return account["name"]
+
+def behind_a_framework(account):
+    return cache.memoize()(inject(account)(task.run))
+
+def as_a_partial(account):
+    return cache.memoize()(functools.update_wrapper(functools.partial(task.run, account), task.run))
+
+class Reports:
+    def __read(account):
+        return account["name"]
+
+    def private(account):
+        return cache.memoize()(inject(account)(Reports.__read))
+
+private = Reports.private
+
+def declared_global(account):
+    global read
+
+    @cache.memoize()
+    def read():
+        return account["name"]
+
+    return read
+
+def cached(function):
+    return cache.memoize()(function)
+
+@cached
+@inject({})
+def generic[T](account: T, seen=[]):
+    return 1
+
+class Service:
+    @cached
+    @inject({})
+    def method(account): return 1
+"""
+
+
+@pytest.mark.parametrize("factory", ["behind_a_framework", "as_a_partial", "private", "declared_global"])
+def test_customers_share_nothing_if_the_name_of_the_function_does_not_lead_to_it(cache, factory):
+    module = {"__name__": "service", "cache": cache}
+    exec(SERVICE, module)  # noqa: S102
+    assert [module[factory]({"name": name})() for name in ("ada", "bob")] == ["ada", "bob"]
+
+
+def test_a_helper_may_memoize_the_function_that_a_module_or_a_class_is_defining(cache):
+    keys = []
+    for _ in range(2):
+        module = {"__name__": "service", "cache": cache}
+        exec(SERVICE, module)  # noqa: S102
+        keys.append((module["generic"].__cache_key__(), module["Service"].method.__cache_key__()))
+    assert keys[0] == keys[1]
