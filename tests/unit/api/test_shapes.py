@@ -155,6 +155,43 @@ def test_only_a_unix_time_is_read_from_a_number(tmp_path, style, annotation):
         assert view[b"k"].day == datetime(1970, 8, 23, tzinfo=UTC)
 
 
+type Moment = datetime
+
+
+@pytest.mark.parametrize("style", ["dataclass", "model"])
+def test_a_compact_date_is_refused_behind_an_alias_a_union_or_another_record(tmp_path, style):
+    inner = CLASSES[style]([("day", Moment)])
+    outer = CLASSES[style]([("order", inner | None)])
+    cases = [(inner, b'{"day": %b}'), (outer, b'{"order": {"day": %b}}')]
+    if style == "dataclass":
+        cases.append((inner | None, b'{"day": %b}'))
+    else:
+        renamed = pydantic.Field(validation_alias=pydantic.AliasChoices("day", "when"))
+        cases.append((pydantic.create_model("Renamed", at=(datetime, renamed)), b'{"day": %b}'))
+    with nokv.open(tmp_path) as db:
+        for kind, form in cases:
+            view = db.typed(key=bytes, value=kind)
+            db[b"k"] = form % b'"20260314"'
+            with pytest.raises(nokv.SchemaMismatch, match="day"):
+                view[b"k"]
+            db[b"k"] = form % b'"1970-08-23T00:00:00Z"'
+            assert "1970, 8, 23" in repr(view[b"k"])
+        db[b"k"] = b'{"order": null}'
+        assert db.typed(key=bytes, value=outer)[b"k"].order is None
+
+
+def test_a_validator_may_parse_a_compact_date(tmp_path):
+    def parse(cell):
+        return datetime.strptime(cell, "%Y%m%d").replace(tzinfo=UTC)
+
+    class Person(pydantic.BaseModel):
+        born: Annotated[datetime, pydantic.BeforeValidator(parse)]
+
+    with nokv.open(tmp_path) as db:
+        db[b"k"] = b'{"born": "19650314"}'
+        assert db.typed(key=bytes, value=Person)[b"k"].born == datetime(1965, 3, 14, tzinfo=UTC)
+
+
 def test_a_model_that_writes_unix_times_reads_all_of_them(tmp_path):
     class Person(pydantic.BaseModel):
         born: Annotated[datetime, pydantic.PlainSerializer(datetime.timestamp)]
