@@ -428,7 +428,7 @@ class DirectoryStore(Store):
         if self._has_successor():
             return False
         if self.read_only:
-            return True
+            return self.size_limit is None or not cache_api.is_destroyed(db)
         try:  # The path must still lead to the control page that this process has open.
             at_path = os.stat(f"{generation_path(self.location, self._generation)}/{PAGE_FILE}")
             page = cache_api.control_page(db)

@@ -77,6 +77,11 @@ def is_folder_removed(db: SharedDB) -> bool:
     return member.folder.is_removed
 
 
+def is_destroyed(db: DB) -> bool:
+    """Return True if a read-only database has been removed. Its reads do not show that."""
+    return db._is_destroyed()
+
+
 def retire_if_removed(db: SharedDB) -> None:
     """If the directory has been removed, end its helper, and make the calls of all other processes fail at once."""
     if db._is_removed:

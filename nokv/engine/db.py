@@ -788,6 +788,10 @@ class DB(Core, DirectoryMapping):
         except NoKVError:
             if self.closed or not self._is_destroyed():
                 raise
+            if os.path.exists(f"{self._absolute_path}/{CURRENT}"):
+                from nokv.engine.reader import replaced_error
+
+                raise replaced_error(self.path) from None
             self._start_following()  # No write can be missed, and the mapped files stay readable.
 
     def _is_destroyed(self) -> bool:

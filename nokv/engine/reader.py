@@ -43,12 +43,12 @@ from nokv.engine.wal import ReadOnlyWal
 from nokv.engine.wal.follow import Follower
 from nokv.env.files import let_go
 from nokv.env.ports import Clock, Files
-from nokv.errors import Busy, Closed, NoKVError
+from nokv.errors import Busy, Closed, NoKVError, Unavailable
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Borrower", "LiveManifest", "NoLock", "Reader", "Refusal"]
+__all__ = ["Borrower", "LiveManifest", "NoLock", "Reader", "Refusal", "replaced_error"]
 
 ATTEMPTS_MAX = 1000  # consecutive attempts that may lose a race with the writer
 ATTEMPTS_SURE = 3  # from this attempt on, an error is raised if the directory has not changed during the attempt
@@ -56,6 +56,13 @@ LAYER_BYTES = 8 << 20  # a new layer begins when the newest one reaches this siz
 
 Signature = tuple[object, ...]
 """A summary of some files, which is only compared: it differs after the writer has changed them."""
+
+
+def replaced_error(path: str) -> Unavailable:
+    """Return the error of a reader that cannot catch up, because another database has taken the place of its own."""
+    return Unavailable(
+        f"the database {path} was replaced or repaired after this handle was opened", hint="open it again"
+    )
 
 
 class NoLock:
@@ -136,10 +143,10 @@ class LiveManifest:
         raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
 
     def signature(self) -> Signature:
-        """Return a value that changes whenever a record is added to the manifest."""
+        """Return a value that changes whenever a record is added to the manifest, or another file takes its name."""
         try:
             name = read_current(self._files, f"{self._path}/{CURRENT}")
-            return (name, self._files.size(f"{self._path}/{name}"))
+            return (name, *self._files.identity(f"{self._path}/{name}"))
         except (NoKVError, OSError) as error:
             return (str(error),)
 
@@ -165,6 +172,7 @@ class Reader:
         self._follower: Follower | None = None  # None makes the next attempt read the log from its beginning
         self._flushed = 0  # batches up to this sequence were skipped, because tables hold them
         self._last = 0  # newest sequence in the layers
+        self._database_id: int | None = None  # known after the first read of the manifest
         self._is_refreshing = False  # a refresh has begun, and has not succeeded yet
         self._refreshes = 0
         self._restarts = 0
@@ -223,6 +231,9 @@ class Reader:
             except BaseException:
                 self._follower = None  # an interrupt may have left the layers and the position out of step
                 raise
+            if self._database_id not in (None, versions.database_id):
+                raise replaced_error(self._path)
+            self._database_id = versions.database_id
 
             # 2. Drop the layers that tables hold by now. In a layer with a gap, an old write could hide a newer one
             # that is only in a table, so start again and skip what has been flushed.

@@ -366,3 +366,17 @@ def test_workers_go_on_while_files_are_removed_cut_and_damaged(tmp_path):
     with nokv.Cache(path, size_limit=LIMIT) as cache:
         cache.update((n, value(n)) for n in range(4000))
     assert size() < 1.6 * LIMIT
+
+
+@pytest.mark.parametrize("keeps_folder", [False, True])
+def test_a_read_only_cache_forgets_a_removed_directory_and_finds_the_next(tmp_path, keeps_folder):
+    with nokv.Cache(path := tmp_path / "cache", size_limit=LIMIT) as cache:
+        cache["page"] = "old"
+    with nokv.Cache(path, read_only=True) as reader:
+        assert reader["page"] == "old"
+        for each in list(path.iterdir()) if keeps_folder else [path]:
+            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        until(lambda: reader.get("page") is None)
+        with nokv.Cache(path, size_limit=LIMIT) as cache:
+            cache["page"] = "new"
+        until(lambda: reader.get("page") == "new")

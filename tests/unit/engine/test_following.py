@@ -102,3 +102,18 @@ def test_a_read_raises_if_it_cannot_catch_up_unless_the_database_is_gone(tmp_pat
             reader.get(b"key")
         shutil.rmtree(path)
         assert reader[b"key"] == b"1"
+
+
+@pytest.mark.parametrize("keeps_folder", [False, True])
+def test_a_read_raises_once_another_database_has_taken_the_place(tmp_path, keeps_folder):
+    with nokv.open(path := tmp_path / "db") as db:
+        db[b"token"] = b"valid"
+    with nokv.open(path, read_only=True) as reader:
+        for each in list(path.iterdir()) if keeps_folder else [path]:
+            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        with nokv.open(path) as db:
+            db[b"token"] = b"spent"
+        pass_the_interval()
+        for _ in range(2):
+            with pytest.raises(nokv.Unavailable, match="replaced"):
+                reader.get(b"token")
