@@ -57,7 +57,7 @@ from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.claims import Claims
 from nokv.engine.directory.contents import WAL_DIRECTORY
-from nokv.engine.directory.mode import STANDALONE, read_mode
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
@@ -766,6 +766,8 @@ class DB(Core, DirectoryMapping):
             self._has_news = True
         mark_dropped(self._family_handles, self._versions.families)
         if self._follow_due_ns:
+            if self._claimed_mode == STANDALONE:  # After a promotion, its keys no longer show the writes.
+                check_open(self.path, STANDALONE, read_mode(self.path, self._files))
             self._start_following()
 
     def _start_following(self) -> None:

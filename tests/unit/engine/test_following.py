@@ -9,7 +9,9 @@ import pytest
 import nokv
 from nokv._ext.db.db import coarse_ns
 from nokv.engine.db import FOLLOW_NS
+from nokv.engine.directory.mode import PREPARING, ModeRecord, remove_mode, write_mode
 from nokv.engine.opening import open_frozen
+from nokv.env.files import OsFiles
 from tests.support.waiting import until
 
 
@@ -117,3 +119,16 @@ def test_a_read_raises_once_another_database_has_taken_the_place(tmp_path, keeps
         for _ in range(2):
             with pytest.raises(nokv.Unavailable, match="replaced"):
                 reader.get(b"token")
+
+
+def test_a_read_raises_while_the_directory_is_promoted(tmp_path):
+    with nokv.open(tmp_path) as db:
+        db[b"token"] = b"valid"
+    with nokv.open(tmp_path, read_only=True) as reader:
+        write_mode(str(tmp_path), ModeRecord(PREPARING, 1, 1, 1), OsFiles())
+        pass_the_interval()
+        for _ in range(2):
+            with pytest.raises(nokv.ModeError):
+                reader.get(b"token")
+        remove_mode(str(tmp_path), OsFiles())
+        assert reader[b"token"] == b"valid"
