@@ -39,6 +39,7 @@ ARGUMENTS = {
     "local_cost": "--rounds 1 --seconds 0.5",
     "outage": "--records 200000 --part-size 16 --missed 200 --settle 2 --later 1 --steady 2",
     "promotion": "--records 30000",
+    "rare_events": "--keys 1000 --wait 0.2 --handles shared",
     "real_data": "--only counters --rounds 1",
     "redis_gateway": "always",
     "rpc": "--seconds 0.1 --rounds 1",
