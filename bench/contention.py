@@ -37,9 +37,9 @@ ROWS = (
     "tasks:2000:1000",
     "threads:5:1",
     "threads:50:20",
-    "threads:2000:1000",
+    "threads:500:1000",
     "processes:5:1",
-    "processes:20:20",
+    "processes:10:20",
 )
 """The kind and number of the callers, and the number of keys."""
 WAIT_S = 0.002

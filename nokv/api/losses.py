@@ -19,19 +19,26 @@ cluster/raftstore/kv/claims.py that of a store.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from nokv.api.ranges import contains, merged, widened
 from nokv.api.types import Range
 from nokv.errors import AmbiguousTimestamp, Conflict, UsageError
 
-__all__ = ["HOLD_S_MAX", "QUICK_S", "Losses", "check_attempts"]
+__all__ = ["HOLD_S_MAX", "QUICK_S", "REMOTE_QUICK_ATTEMPTS", "Losses", "check_attempts"]
 
 FREE_ATTEMPTS = 3
-"""After this many losses a call gets priority if they have wasted WASTED_S, or if half of its attempts are gone."""
-WASTED_S = 0.1
+"""After this many losses a call gets priority if they have wasted WASTED_S, or if half of its attempts are gone.
+
+Each counts with the shortest time that the function has taken. Time in a queue or in a commit says nothing about the
+function, and would give priority to every call that has waited for the priority of another. With that time, the losses
+must have taken SLOW_S."""
+WASTED_S, SLOW_S = 0.1, 2.0
 QUICK_ATTEMPTS, QUICK_S = 7, 0.001
 """Quicker attempts cost less than a claim, so they go on until this many have been lost, and have taken this long."""
+REMOTE_QUICK_ATTEMPTS = 14
+"""The same for a cluster, where a claim costs several requests, and more for every write that it holds up."""
 LONG_S = 10.0
 """An attempt that takes this long is lost only once without priority."""
 HOLD_S, HOLD_S_MAX = 2.0, 3600.0
@@ -68,6 +75,7 @@ class Losses:
         *,
         count: int = 0,
         has_priority: bool = True,
+        quick_attempts: int = QUICK_ATTEMPTS,
     ) -> None:
         self.count = count
         self.wants_priority = False
@@ -79,7 +87,9 @@ class Losses:
         self._family_of = family_of
         self._used: list[Range] = []  # the ranges that the attempts without priority have used
         self._longest_s = 0.0
+        self._quick_attempts = quick_attempts
         self._wasted_s = 0.0  # the time of all attempts, without the pauses between them
+        self._function_s = math.inf  # the shortest time of a function that has run to its end
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
         self._lapses = 0
         self._refusals = 0  # the latest attempts in a row whose snapshot a region has refused
@@ -104,13 +114,18 @@ class Losses:
             return 0.0
         return min(REFUSED_S * 2.0 ** min(self._refusals - 2, 10), REFUSED_S_MAX)
 
-    def add(self, error: Conflict, used: list[Range], attempt_s: float, now_s: float) -> None:
-        """Count an attempt that has `used` these keys, and plan the next one. Raise `error` if there is none."""
+    def add(
+        self, error: Conflict, used: list[Range], attempt_s: float, now_s: float, function_s: float | None = None
+    ) -> None:
+        """Count an attempt that has `used` these keys, and plan the next one. Raise `error` if there is none.
+
+        `function_s` is the part of the attempt before its commit, or infinite if the function was cut short."""
         self.count += 1
         age_s = now_s - self._began_s
         self._lapses += self.wants_priority and attempt_s > self.hold_s
         self._longest_s = max(self._longest_s, attempt_s)
         self._wasted_s += attempt_s
+        self._function_s = min(self._function_s, attempt_s if function_s is None else function_s)
         self._refusals = self._refusals + 1 if isinstance(error, AmbiguousTimestamp) else 0
         if self._is_hopeless(age_s):
             error.args = (f"{error}; run gave up, having {self._summary(error, age_s)}", *error.args[1:])
@@ -136,7 +151,9 @@ class Losses:
             return self._longest_s >= LONG_S
         if self._attempts_max is not None and 2 * self.count >= self._attempts_max:
             return True
-        return self._wasted_s >= (WASTED_S if self.count < QUICK_ATTEMPTS else QUICK_S)
+        if self._wasted_s >= (SLOW_S if self.count < self._quick_attempts else QUICK_S):
+            return True
+        return WASTED_S <= self.count * self._function_s < math.inf
 
     def _is_hopeless(self, age_s: float) -> bool:
         if self._attempts_max is None:

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from itertools import islice
 from typing import Any
 
 from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.derived import run_async_transaction, run_transaction
-from nokv.api.losses import Losses, check_attempts
+from nokv.api.losses import REMOTE_QUICK_ATTEMPTS, Losses, check_attempts
 from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.backend import Backend, Claim
 from nokv.client.keyspaces import stored_ranges
@@ -26,7 +26,7 @@ from nokv.client.readset import ReadSet
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import family_around
-from nokv.env.waiting import CONTENDED_KEYS_MAX, Turn, WaitingQueue
+from nokv.env.waiting import Turn, WaitingQueue
 from nokv.errors import Closed, Conflict
 
 __all__ = ["Attempts"]
@@ -47,6 +47,7 @@ class Attempts:
     _backoff: Backoff | None = None
     _losses: Losses | None = None
     _claim: Claim | None = None
+    _function_s = math.inf  # the time of the latest function that has run to its end
     _wait: Callable[[Coroutine[Any, Any, None]], None]  # that of `run`
 
     def __init__(
@@ -132,6 +133,8 @@ class Attempts:
         # `outdated` is the Conflict to raise. Ctrl-C and cancellation are no Exception, and pass unchanged.
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
+        if error is None:
+            self._function_s = last.clock() - last.created_s
         # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one, has
         # queued itself, or has priority.
         if self._queued_keys and self._left and self._turn.ticket is None and not current_rank(self._backend):
@@ -169,7 +172,13 @@ class Attempts:
         backend, last, reads = self._backend, self._last, self._reads
         assert last is not None
         if self._losses is None:
-            self._losses = Losses(self._attempts_max, last.created_s, _family_of, has_priority=backend.has_priority)
+            self._losses = Losses(
+                self._attempts_max,
+                last.created_s,
+                _family_of,
+                has_priority=backend.has_priority,
+                quick_attempts=REMOTE_QUICK_ATTEMPTS,
+            )
 
         # Another write of a key that is only written also ends a commit here, so a claim includes those keys.
         written: list[Range] = [(key, key + b"\0") for key in last.lost_writes]
@@ -178,7 +187,7 @@ class Attempts:
             read = [(key, key + b"\0") for key in reads.values]
             read += stored_ranges(backend, [scan.bounds for scan in reads.ranges if not scan.is_empty])
         now_s = last.clock()
-        self._losses.add(error, read + written, now_s - last.created_s, now_s)
+        self._losses.add(error, read + written, now_s - last.created_s, now_s, self._function_s)
         return self._losses
 
     async def _take_priority(self, losses: Losses) -> None:
@@ -191,14 +200,11 @@ class Attempts:
         await self._claim.take(losses.claim, losses.hold_s, self._timeout_s)
 
     def _contended_keys(self) -> list[bytes]:
-        """Return the key of the latest conflict, and others that the attempt has read and written.
+        """Return the key of the latest conflict, if it is known. Queueing for more would leave fewer commits to batch.
 
-        There are none inside a function with priority, because the calls in the queue may be waiting for that."""
-        last, reads = self._last, self._reads
-        if last is None or last.lost_on is None or current_rank(self._backend):
-            return []
-        updated = (key for key in last.lost_writes if reads is None or key in reads.values)
-        return [last.lost_on, *islice(updated, CONTENDED_KEYS_MAX)]
+        There is none inside a function with priority, because the calls in the queue may be waiting for that."""
+        last = self._last
+        return [] if last is None or last.lost_on is None or current_rank(self._backend) else [last.lost_on]
 
     def _pause_s(self) -> float:
         self._backoff = self._backoff or Backoff(self._backend.deadlines.randrange, base_ms=2, cap_ms=200)

@@ -61,6 +61,13 @@ def test_priority_comes_after_three_losses_but_later_for_quick_calls_and_sooner_
     assert (losses.count, losses.claim, losses.hold_s) == (free, [one(b"ab")], 2 + 2 * step_s)
 
 
+def test_a_quick_function_gets_no_priority_for_having_waited_in_its_commits():
+    losses = new()
+    while not losses.wants_priority:
+        losses.add(Conflict("lost", first=b"k", end=b"k\0"), [one(b"ak")], 0.1, losses.count / 10, function_s=0.001)
+    assert losses.count == 7
+
+
 def test_a_claim_that_has_missed_keys_grows_to_their_prefix_and_then_to_their_family():
     losses = new()
     for number in range(1, 4):
