@@ -301,7 +301,7 @@ class ProgressSim(LedgerSim):
             while True:
                 await self._run_long(writer, lambda txn: _get([key], txn), lambda: [key])
 
-        for key in cells * 2:
+        for key in cells * 4:
             self._start(partial(long_calls, key))
         for _ in range(2):
             self._has_priority = False
