@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 import nokv
-from nokv._ext.base.scopes import current_rank
+from nokv._ext.base.scopes import Scope, current_rank
 from nokv.client.txn import overlay
 from nokv.cluster.mvcc.claims import ClaimKind, is_claim
 from tests.sim.cluster.stage import A, B, Z, play
@@ -114,6 +114,34 @@ def test_a_refused_write_sends_nothing_while_it_waits_and_goes_on_at_once(write)
 
         waiting = await with_priority(db, other, then)
         await asyncio.wait_for(waiting, 0.15)
+
+    play(script)
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_a_client_that_only_repeats_a_refused_write_gets_past_claims_without_a_gap(write):
+    """The clients of release 0.10.0 do not queue."""
+
+    async def script(stage):
+        db, previous = await stage.client(), await stage.client()
+
+        async def never_queue(*_arguments):
+            return None
+
+        async def claim():
+            taken = db.backend.new_claim(Scope(db.backend))
+            await taken.take([(b"", None)], 5.0, None)
+            has_priority.set()
+            await asyncio.sleep(0.3)
+            await taken.release()
+
+        previous.backend.wait_for_claims = never_queue
+        has_priority = asyncio.Event()
+        claims = [asyncio.create_task(claim()) for _ in range(20)]
+        await has_priority.wait()
+        await write(previous)
+        assert 1 <= sum(each.done() for each in claims) < 10
+        await asyncio.gather(*claims)
 
     play(script)
 

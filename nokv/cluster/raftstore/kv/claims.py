@@ -8,6 +8,9 @@ The store holds no write back, because one request may carry the writes of many 
 up its locks. It refuses with `Claimed`. The caller then queues with a message of its own, as the owner of a claim does,
 and the store answers that message when the wait is over. The write comes again with a rank below all claims.
 
+A client of release 0.10.0 does not queue, but only repeats its write. Claims can follow each other without a gap, so
+the store remembers when such a write first arrived.
+
 Everything runs on the store's thread.
 """
 
@@ -16,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from nokv._ext.cluster.command import pack_results
 from nokv.api.fair_queue import FairQueue, Ticket
@@ -24,7 +28,7 @@ from nokv.api.ranges import coarsened, first_overlap, merged
 from nokv.api.types import Range
 from nokv.cluster.mvcc.claims import ANSWER_S, RANGES_MAX, ClaimKind, ClaimMessage
 from nokv.cluster.mvcc.requests import LockRanges, only_finishes
-from nokv.cluster.raftstore.request import KvRequest, StepRequest, WriteRequest
+from nokv.cluster.raftstore.request import KvRequest, ReplyStream, StepRequest, WriteRequest
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Busy, Claimed, NoKVError
 
@@ -36,6 +40,10 @@ SWEEP_S = 0.1
 """While there are any, the store looks this often for those that have expired or lost their connection."""
 UNDER_WAY_S = 1.0
 """A claim waits at most this long for a write that was admitted before it began to hold."""
+REFUSALS_MAX, FORGET_S = 1024, 1.5
+"""The store remembers this many refused writes of a client, each until it has not come back for this long."""
+STARVED_S = 0.25
+"""A write that has been refused for this long without queueing passes the claims that have begun to hold since."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +68,14 @@ class _Place:
         return not self.unanswered and now_s >= self.asked_s + ANSWER_S + ticket.hold_s
 
 
+class _Refusal(NamedTuple):
+    """A write that was refused, and has not queued."""
+
+    arrival: int
+    first_s: float
+    latest_s: float
+
+
 class StoreClaims:
     """The claims of one store. `waiting_writes()` yields the writes that it has admitted and not answered."""
 
@@ -71,6 +87,7 @@ class StoreClaims:
         self._queue = FairQueue()
         self._places: dict[tuple[bool, int], _Place] = {}  # by `is_write` and the rank in the message
         self._notified: dict[_Place, None] = {}
+        self._refusals: dict[ReplyStream | None, dict[Range, _Refusal]] = {}  # by the client and the first range
 
     def take(self, message: ClaimMessage, request: KvRequest, own_rank: int) -> None:
         """Add the keys of a message to its place in the queue, and answer `request` when that is ready.
@@ -85,6 +102,8 @@ class StoreClaims:
             ticket = Ticket(own_rank if is_write else message.rank, [], is_write=is_write)
             place = self._places[is_write, message.rank] = _Place(ticket, request, now_s)
             ticket.notify = partial(self._notified.__setitem__, place, None)
+        if is_write:  # This client queues.
+            self._refusals.pop(request.stream, None)
         if not self.is_active:
             self.is_active = True
             self._runtime.call_later(SWEEP_S, self._sweep)
@@ -112,8 +131,16 @@ class StoreClaims:
             _after_answer(request, partial(self._remove, (True, rank)))
             return
         now_s = self._now_s()
-        holder = self._queue.holder_against(Ticket(rank, merged(_written(request)), is_write=True), now_s)
-        if holder is not None:
+        write = Ticket(rank, merged(_written(request)), is_write=True)
+        if not write.keys:
+            return
+        first, refusals = write.keys[0], self._refusals.setdefault(request.stream, {})
+        refusal = refusals.pop(first, None) or _Refusal(self._queue.epoch, now_s, now_s)
+        if now_s >= refusal.first_s + STARVED_S:
+            write.arrival = refusal.arrival
+        if (holder := self._queue.holder_against(write, now_s)) is not None:
+            if len(refusals) < REFUSALS_MAX:
+                refusals[first] = refusal._replace(latest_s=now_s)
             raise Claimed(f"a call of run has priority over the key, for at most {holder.until_s - now_s:.0f} s more")
 
     def _now_s(self) -> float:
@@ -171,7 +198,12 @@ class StoreClaims:
                     self._queue.review(place.ticket, now_s)
                     self._answer_ready(now_s)
                 self._refuse_due(place, now_s)
-        self.is_active = bool(self._places)
+        self._refusals = {
+            stream: recent
+            for stream, refusals in self._refusals.items()
+            if (recent := {key: each for key, each in refusals.items() if now_s < each.latest_s + FORGET_S})
+        }
+        self.is_active = bool(self._places or self._refusals)
         if self.is_active:
             self._runtime.call_later(SWEEP_S, self._sweep)
 
