@@ -5,8 +5,8 @@ its own ones there. The page has little room, so it gets a coarser form of a lar
 many. The owner's process also keeps the exact keys, so that the threads of a function never wait for it when they
 write other keys.
 
-While any of its threads or tasks waits, a process has one *keeper* thread. That sleeps until the process changes its
-claims for which they wait. It also looks every KEEP_S whether that process has died.
+While a claim of a process waits, or a write may wait for another process, there is one *keeper* thread. That sleeps
+until the awaited process changes its claims. It also looks every KEEP_S whether that process has died.
 """
 
 from __future__ import annotations
@@ -75,6 +75,8 @@ class SharedClaims(Claims):
 
     def enter(self, db: Any, write: Ticket) -> None:
         self.join(write)
+        if not self._mirrored:  # The write waits for no claim that comes later, so only this process can hold it up.
+            return
         if self._keep(db) and (page := db._page) is not None:
             page.announce_claims()  # The keeper has to listen to another process now.
 

@@ -112,6 +112,18 @@ def test_a_write_waits_for_a_call_with_priority_while_reads_and_other_writes_go_
     assert space.get(b"k") != b"1"
 
 
+@pytest.mark.parametrize("shared", [True])
+def test_a_write_that_waits_only_for_its_own_process_needs_no_keeper(db, waiters, start):
+    def meanwhile(_txn):
+        waiting = start(db.put, b"k", b"5")
+        until(lambda: waiters)
+        assert not db._claims._has_keeper
+        return waiting
+
+    with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result()
+    assert db.get(b"k") == b"5"
+
+
 def test_the_threads_of_a_function_write_between_the_many_keys_that_it_has_read(db, start):
     keys = [b"k", *(b"%05d" % number for number in range(0, 4000, 2))]
     with_priority(db, lambda txn: txn.get_many(keys), lambda txn: start(db.put, b"00101", b"").result(60))
