@@ -198,7 +198,7 @@ class DirectoryTail:
         self._look_at(snapshot)
         self._snapshot_sizes = _sizes(snapshot._versions)
         start = Start(end_of_ms(self._seen.data_ms), snapshot.sequence, dict(snapshot._versions.families))
-        self._start_at(snapshot, start)
+        self._start_at(snapshot, start, snapshot.stats()["reader"]["segment"])
         return start
 
     def resume(self, found: Resumable) -> bool:
@@ -213,7 +213,8 @@ class DirectoryTail:
                 return False
             if place(found.histories, self._seen).id != history.id:
                 return False
-            self._start_at(snapshot, Start(found.chain.until, position, found.families))
+            # The writes since the chain's end may be in any segment of the log.
+            self._start_at(snapshot, Start(found.chain.until, position, found.families), snapshot._wal.segments()[0])
         self._is_catching_up = True
         return True
 
@@ -222,8 +223,8 @@ class DirectoryTail:
         self._clocks = self._read_clocks()
         self._seen = seen._replace(data_ms=self._clocks.wall_ms, is_followed=True)
 
-    def _start_at(self, snapshot: nokv.DB, start: Start) -> None:
-        self._log.start(snapshot.stats()["reader"]["segment"], start.position)
+    def _start_at(self, snapshot: nokv.DB, start: Start, segment: int) -> None:
+        self._log.start(segment, start.position)
         self._versions = snapshot._versions
         self._families = start.families
         # These are the times of the last read, of the last read that was current, and of the last one with entries.

@@ -421,6 +421,21 @@ def test_a_follower_that_restarts_goes_on_with_its_chain(data, place, tmp_path, 
     assert prune(place, remove=verify(place).whole).removed and not list(place.glob("changes/*/*"))
 
 
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_a_resumed_chain_has_the_writes_in_earlier_segments_of_the_log(data, place, writes_again):
+    with following(data, place) as running:
+        running.moment()
+    with nokv.open(data) as db:
+        db.put(b"missed", b"while no follower runs")
+        db._wal.shrink()  # This begins a new segment, as an open or a full segment may.
+        if writes_again:
+            db.put(b"later", b"in the newest segment")
+        with following(data, place) as running:
+            at = running.moment()
+        assert restored(place, at) == restored(place) == content(db)
+    assert len(read_catalog(FolderStorage(str(place))).backups) == 1
+
+
 @pytest.mark.parametrize("why", ["flushed", "other writes", "runs", "claimed", "other period"])
 def test_a_chain_is_not_resumed_in_doubt(data, place, tmp_path, monkeypatch, why):
     shutil.copytree(data, tmp_path / "older")
