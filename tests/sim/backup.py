@@ -4,7 +4,8 @@ The machines lose power, return, are restored from the bucket, and have clocks t
 moved, imaged, and replaced by older files. The bucket is slow, is down, or fails after it has stored an object. Every
 write makes a state with a number of its own, so a restored directory shows which state it is. The promises are:
 
-- A restore for a time gives a state that a machine had when its clock showed that time, or refuses.
+- A restore for a time gives a state that a machine had when its clock showed that time, or refuses. A directory
+  that is found unchanged after a time without a follower has had its state throughout, even if its machine was off.
 - A restore of the newest state lacks no stored write, unless that was lost or knowingly left behind, or refuses.
 - The hint of a refusal leads to a restore, and the prune that it recommends keeps each time that a kept history lists.
 - Once the faults have ended, every follower stores its last state.
@@ -39,6 +40,7 @@ from nokv.backup.replay import line_spans
 from nokv.backup.restore import restore
 from nokv.backup.storage import Stored
 from nokv.backup.times import parse_timestamp
+from nokv.cluster.timestamps import physical_ms
 from nokv.env.files import OsFiles
 from nokv.errors import NotAllowed, NotFound, PreconditionFailed, Unavailable
 from nokv.testing.clock import FakeClock
@@ -160,6 +162,7 @@ class BackupSim:
         self.states, self.stored, self.machines = [State({}, None)], set(), []
         self.processes, self.exited, self.stepping = 0, set(), None
         self.restored_ms = []  # the times of the restores that have founded a machine
+        self.unchanged = []  # the first time, the last time and the state of a directory that nobody has followed
         self.is_forked = False  # something has happened after which a restore may refuse
         self.said, self.refusal = [], None  # of the last restore
 
@@ -186,7 +189,13 @@ class BackupSim:
         def make_durable(_files, path):
             self.sync(machine_at(path))
 
+        def resume(own, found, real=tail.DirectoryTail.resume):
+            if is_resumed := real(own, found):
+                self.note_unchanged(self.stepping, physical_ms(found.chain.until))
+            return is_resumed
+
         replacements = {
+            "nokv.backup.tail.DirectoryTail.resume": resume,
             "nokv.env.files.OsFiles.identity": identity,
             "nokv.engine.directory.history.location_of": lambda path: machine_at(path).location,
             "nokv.engine.directory.ancestry.changed_ms": changed_ms,
@@ -475,10 +484,18 @@ class BackupSim:
             raise Violation("a restore refuses, although only one database has ever been followed")
         return state
 
+    def states_seen(self, since_ms, until_ms):
+        return {had for machine in self.machines for _, ms, had in machine.seen if since_ms <= ms <= until_ms}
+
+    def note_unchanged(self, machine, since_ms):
+        """Record the time since a chain has ended, if this machine has the state of that end now."""
+        if machine.state in self.states_seen(since_ms, since_ms):
+            self.unchanged.append((since_ms, machine.clock.time_ms(), machine.state))
+
     def check_time(self, at_ms, path=None):
         state = self.restored(path, at=end_of_ms(at_ms))
-        seen = (entry for machine in self.machines for entry in machine.seen)
-        if state is not None and state not in {had for _, ms, had in seen if at_ms - LATE_MS <= ms <= at_ms}:
+        unchanged = {had for since_ms, until_ms, had in self.unchanged if since_ms <= at_ms <= until_ms}
+        if state is not None and state not in self.states_seen(at_ms - LATE_MS, at_ms) | unchanged:
             raise Violation(f"a restore gives state {state} for {at_ms}, a time at which no machine had it")
         return state
 

@@ -23,6 +23,12 @@ def test_a_follower_whose_clock_is_ahead_keeps_the_running_chain_of_another_mach
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
+@pytest.mark.parametrize("seed", [154, 292, 454])
+def test_a_chain_that_is_resumed_after_a_boot_gives_true_states(seed):
+    outcome = run_seed("backup", seed, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error
+
+
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mutant", BACKUP_MUTANTS)
 def test_a_planted_bug_is_found(mutant):
