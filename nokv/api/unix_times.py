@@ -92,6 +92,8 @@ def _check(get: Callable[[Any], Any], dump: Callable[[Any], bytes], data: bytes,
 
     The cell is found by its value. So aliases do not matter, and a validator may parse such a number as a date."""
     time = get(record)
+    if b'"%b' % time.date().isoformat().encode() in data:  # It is stored as text, whatever numbers the record has too.
+        return
     suspects = list(_cells_read_as(time, json.loads(data), "$"))
     # The class itself may write such a number, as a Unix time or in another field.
     if suspects and len(suspects) > len(list(_cells_read_as(time, json.loads(dump(record)), "$"))):

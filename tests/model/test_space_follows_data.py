@@ -159,7 +159,7 @@ def run(seed: int, path: Path, shared: bool) -> None:
 
 @pytest.fixture(autouse=True)
 def virtual_time(monkeypatch):
-    monkeypatch.setattr(Reclaimer, "start", lambda _: None)
+    monkeypatch.setattr(Reclaimer, "start", lambda _reclaimer, _store: None)
     with knobs({"engine.compaction.cleanup.WASTE_BYTES_MIN": 10_000}):
         yield
 

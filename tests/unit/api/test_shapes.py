@@ -180,6 +180,12 @@ def test_a_compact_date_is_refused_behind_an_alias_a_union_or_another_record(tmp
         assert db.typed(key=bytes, value=outer)[b"k"].order is None
 
 
+def test_a_time_as_text_is_read_beside_a_number_that_equals_it(tmp_path):
+    with nokv.open(tmp_path) as db:
+        db[b"k"] = b'{"until": "9999-12-31T23:59:59Z", "seconds": 253402300799}'
+        assert db.typed(key=bytes, value=CLASSES["dataclass"]([("until", datetime)]))[b"k"].until.year == 9999
+
+
 def test_a_validator_may_parse_a_compact_date(tmp_path):
     def parse(cell):
         return datetime.strptime(cell, "%Y%m%d").replace(tzinfo=UTC)

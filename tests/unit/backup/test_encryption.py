@@ -18,7 +18,7 @@ from nokv.errors import Busy, Corruption
 from tests.e2e.helpers.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
 from tests.support.following import content, following, hurry, restored
-from tests.support.releases import environment_of
+from tests.support.releases import PREVIOUS, environment_of
 from tests.unit.backup.test_follow import damage_in_each_way
 
 SECRET = random.Random(1).randbytes(12).hex().encode()
@@ -196,13 +196,13 @@ def test_plain_rows_of_an_interrupted_backup_are_pointed_out(folder):
 
 
 @pytest.mark.long(ci=True)
-def test_what_release_0_8_0_does_with_the_new_repositories(folder, monkeypatch):
+def test_what_the_previous_release_does_with_the_new_repositories(folder, monkeypatch):
     def old(*words):
-        program = environment_of("0.8.0") / "bin" / "nokv"
+        program = environment_of(PREVIOUS) / "bin" / "nokv"
         return subprocess.run([program, "backup", *words], capture_output=True, text=True, check=False).returncode
 
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    # It cannot tell histories apart, so it must neither choose nor remove a backup that has one.
+    # It cannot read the ancestry, so it must neither choose nor remove a backup that has one.
     expected = follow_some_writes("plain")
     assert old("restore", "plain", "--workdir", "old") == old("prune", "plain", "--keep-last", "1") == 6
     assert restored("plain") == expected

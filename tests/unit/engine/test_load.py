@@ -196,7 +196,7 @@ def test_a_close_merges_the_tables_of_a_load(loader, tmp_path):
 
 
 def test_an_open_merges_the_tables_of_a_load_that_was_killed(loader, tmp_path, monkeypatch):
-    monkeypatch.setattr(Reclaimer, "start", lambda _: None)
+    monkeypatch.setattr(Reclaimer, "start", lambda _reclaimer, _store: None)
     shutil.copytree(tmp_path / "db", tmp_path / "copy")
     reopened = Loader(tmp_path / "copy")
     with reopened.db as db:
