@@ -4,6 +4,7 @@ import json
 import random
 import stat
 import subprocess
+from functools import partial
 
 import pytest
 import zstandard
@@ -195,18 +196,26 @@ def test_plain_rows_of_an_interrupted_backup_are_pointed_out(folder):
     assert not call("backup", "list", "secret", "--key-file", "key").stderr
 
 
+def backup_of(release, *words):
+    """Run `nokv backup` of an earlier release, and return its exit code."""
+    program = environment_of(release) / "bin" / "nokv"
+    return subprocess.run([program, "backup", *words], capture_output=True, text=True, check=False).returncode
+
+
 @pytest.mark.long(ci=True)
 def test_what_the_previous_release_does_with_the_new_repositories(folder, monkeypatch):
-    def old(*words):
-        program = environment_of(PREVIOUS) / "bin" / "nokv"
-        return subprocess.run([program, "backup", *words], capture_output=True, text=True, check=False).returncode
-
+    old = partial(backup_of, PREVIOUS)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     # It cannot read the ancestry, so it must neither choose nor remove a backup that has one.
     expected = follow_some_writes("plain")
     assert old("restore", "plain", "--workdir", "old") == old("prune", "plain", "--keep-last", "1") == 6
     assert restored("plain") == expected
 
+
+@pytest.mark.long(ci=False)
+def test_what_a_release_without_encryption_does_with_an_encrypted_repository(folder, monkeypatch):
+    old = partial(backup_of, "0.8.0")
+    monkeypatch.delenv("PYTHONPATH", raising=False)
     own_aws_settings(monkeypatch, folder)
     with stand_in() as bucket:
         for place in ("secret", bucket.url):
