@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+from nokv.backup.background import in_parallel
 from nokv.backup.chain import CHAINS_WATCHED, SILENCE_S_MAX, Chain, Ending, last_changes, read_chain, read_tip
 from nokv.backup.history import Histories, History, by_history, separated
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
@@ -67,6 +68,7 @@ _FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
 DISMISSED = "DISMISSED-"  # its history is kept only as the past of others. The name ends with its position then
 _DISMISSED = re.compile(rf"{DISMISSED}([0-9]{{1,20}})", re.ASCII)
 # An id is a time, a hyphen, the hexadecimal digits of the source's tag, and random ones.
+CHAINS_COMPARED = 64  # this many of a history's newest chains are read to find those of a copy, which is ten days
 _TAG_DIGITS = 4
 _RANDOM_DIGITS = 4
 
@@ -235,21 +237,36 @@ def _interleaved(sources: Iterable[list[Backup]]) -> list[Backup]:
 def read_histories(storage: Storage, catalog: Catalog, backups: list[Backup]) -> Histories:
     """Return the histories of these backups of one source, which are given oldest first."""
     chain_of = cache(partial(read_chain, storage))
-    return _with_tips(storage, catalog, _group(storage, catalog, backups, chain_of), chain_of)
+    return _with_tips(storage, catalog, _group(storage, catalog, backups, chain_of, CHAINS_COMPARED), chain_of)
 
 
 def _watched(catalog: Catalog, backups: list[Backup], chain_of: Callable[[Backup], Chain]) -> list[Chain]:
     return [replace(chain_of(base), base=base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]
 
 
+def _older_chains(storage: Storage, bases: list[Backup]) -> list[Chain]:
+    """Return the chains that no new base of their own follower has replaced, each with only its last link."""
+
+    def end_of(base: Backup) -> Chain:
+        chain = read_chain(storage, base)
+        return replace(chain, links=chain.links[-1:])
+
+    return [chain for chain in in_parallel(end_of, bases) if chain.ending is not Ending.CONTINUED]
+
+
 def _group(
-    storage: Storage, catalog: Catalog, backups: list[Backup], chain_of: Callable[[Backup], Chain]
+    storage: Storage, catalog: Catalog, backups: list[Backup], chain_of: Callable[[Backup], Chain], compared: int
 ) -> list[list[Backup]]:
-    """Group the backups of one source by their history, and tell apart the copies that have continued the same one."""
+    """Group the backups of one source by their history, and tell apart the copies that have continued the same one.
+
+    `compared` is the number of each history's newest chains that are read for this."""
     result: list[Backup] = []
     for group in by_history(backups):
         later = {}
-        chains = _watched(catalog, group, chain_of) if len(group) > 1 and group[-1].source == "directory" else []
+        chains: list[Chain] = []
+        if len(group) > 1 and group[-1].source == "directory":
+            older = catalog.followed(group)[-compared:-CHAINS_WATCHED]
+            chains = [*_older_chains(storage, older), *_watched(catalog, group, chain_of)]
         # A chain that its own follower has replaced by a new base cannot have parted from that.
         if any(chain.base is not group[-1] and chain.ending is not Ending.CONTINUED for chain in chains):
             for chain in chains:
@@ -315,7 +332,7 @@ def freshness(place: Repository) -> Freshness:
     result = Freshness({}, {}, {})
     for name, backups in catalog.sources().items():
         chain_of = cache(partial(read_chain, storage))
-        groups = _group(storage, catalog, backups, chain_of)
+        groups = _group(storage, catalog, backups, chain_of, CHAINS_WATCHED)
         if len(groups) > 1:  # The backups of a stale machine must not hide that the others are old.
             histories = _with_tips(storage, catalog, groups, chain_of)
             *rivals, current = histories.current()

@@ -5,8 +5,12 @@ import pytest
 from tests.sim.backup import BACKUP_MUTANTS
 from tests.sim.seeds import first_found, run_seed
 
+LONG_RUNS = [
+    pytest.param(seeds, marks=pytest.mark.long(ci=True)) for seeds in (range(4, 50), range(50, 100), range(100, 150))
+]
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 150), marks=pytest.mark.long(ci=True))], ids=str)
+
+@pytest.mark.parametrize("seeds", [range(4), *LONG_RUNS], ids=str)
 def test_every_restore_is_a_true_state_or_a_refusal(seeds):
     for seed in seeds:
         outcome = run_seed("backup", seed, "", seed == 0)
@@ -23,9 +27,14 @@ def test_a_follower_whose_clock_is_ahead_keeps_the_running_chain_of_another_mach
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
-@pytest.mark.parametrize("seed", [154, 292, 454])
+@pytest.mark.parametrize("seed", [154, 292, 454, 651])
 def test_a_chain_that_is_resumed_after_a_boot_gives_true_states(seed):
     outcome = run_seed("backup", seed, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error
+
+
+def test_a_disk_image_stays_apart_from_its_original_after_further_bases():
+    outcome = run_seed("backup", 623, "", False)
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
