@@ -33,8 +33,9 @@ def test_a_chain_that_is_resumed_after_a_boot_gives_true_states(seed):
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
-def test_a_disk_image_stays_apart_from_its_original_after_further_bases():
-    outcome = run_seed("backup", 623, "", False)
+@pytest.mark.parametrize("seed", [623, 785])
+def test_a_disk_image_stays_apart_from_its_original_after_further_bases(seed):
+    outcome = run_seed("backup", seed, "", False)
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
