@@ -9,8 +9,6 @@ While a claim of a process waits, or a write may wait for another process, there
 until the awaited process changes its claims. It also looks every KEEP_S whether that process has died.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -729,7 +729,7 @@ def test_a_kill_while_a_segment_is_copied_leaves_any_part_of_it(tmp_path, durabi
     with nokv.open(tmp_path / "db", durability="process") as db:
         db[b"key"] = value = random.Random(1).randbytes(1000)
         shutil.copytree(tmp_path / "db", tmp_path / "killed")
-    (segment,) = (tmp_path / "killed" / "wal").iterdir()
+    (segment,) = (tmp_path / "killed" / "wal").glob("*.wal")
     data = segment.read_bytes()
     for missing in itertools.combinations_with_replacement(range(0, 512, 128), 2):
         path = shutil.copytree(tmp_path / "killed", tmp_path / str(missing))
