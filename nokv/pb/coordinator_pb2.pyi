@@ -560,12 +560,14 @@ class ListStoresResponse(_message.Message):
     def __init__(self, stores: _Optional[_Iterable[_Union[StoreView, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreIdentityRequest(_message.Message):
-    __slots__ = ("store_id", "supports_v5")
+    __slots__ = ("store_id", "supports_v4", "supports_v5")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_V4_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_V5_FIELD_NUMBER: _ClassVar[int]
     store_id: int
+    supports_v4: bool
     supports_v5: bool
-    def __init__(self, store_id: _Optional[int] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
+    def __init__(self, store_id: _Optional[int] = ..., supports_v4: _Optional[bool] = ..., supports_v5: _Optional[bool] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v5", "lost", "heartbeat_number", "version", "forgotten_starts")

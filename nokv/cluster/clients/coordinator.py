@@ -193,7 +193,7 @@ class CoordinatorCalls:
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         """Return the rooted log's record of a store id."""
-        request = pb.StoreIdentityRequest(store_id=store_id, supports_v5=True)
+        request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True, supports_v5=True)
         try:
             answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         except NotSupported:
