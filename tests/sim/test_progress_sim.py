@@ -10,9 +10,11 @@ from tests.sim.seeds import first_found, run_seed
 
 SEEDS = 300
 CI_SEEDS = 18
+DEADLOCK_SEEDS = (182, 470, 576, 596)
+"""In these, a commit that repeats its reads meets an earlier one that waits for its primary key."""
 
 
-@pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))
+@pytest.mark.parametrize("seed", [*sampled(range(CI_SEEDS), CI_SEEDS), *DEADLOCK_SEEDS])
 def test_seeds(seed):
     outcome = run_seed("progress", seed, "", twice=False)
     assert outcome.report, f"{outcome.violation}{outcome.error}\nreplay: python -m tests.sim progress --seeds {seed}"

@@ -59,7 +59,7 @@ LOCK_GRACE_S = 0.02
 CONTENDED_S = 5.0
 """The time for which the client remembers a sign of contention. See `Steps.contended` and `Steps.ids_are_recent`."""
 ALIVE_AFTER_GRACES = 3
-"""`is_alive` reports a transaction only once its lock has been in the way for this many times LOCK_GRACE_S."""
+"""A commit gives way to an earlier one only once its lock has been in the way for this many times LOCK_GRACE_S."""
 LOCKS_MET_MAX = 10_000
 """Maximum number of blocking transactions that are remembered. Beyond it, all are forgotten and get a new grace."""
 PASSING_MAX = 256
@@ -315,9 +315,12 @@ class Steps:
     def is_alive(self, error: KeyLocked, *, older_than: int) -> bool:
         """Return True if the lock's transaction began before `older_than` and was alive at its last lookup."""
         _, lock = _lock_of(error)
-        start_ts = lock.start_ts
+        return lock.start_ts < older_than and self._keeps_blocking(lock.start_ts)
+
+    def _keeps_blocking(self, start_ts: int) -> bool:
+        """Return True if this transaction was alive at its last lookup, and has been in the way for a while."""
         met_s = self._first_met_s.get(start_ts)
-        if start_ts >= older_than or met_s is None or start_ts not in self._min_commit_ts:
+        if met_s is None or start_ts not in self._min_commit_ts:
             return False
         return asyncio.get_running_loop().time() - met_s >= ALIVE_AFTER_GRACES * LOCK_GRACE_S
 
@@ -327,8 +330,7 @@ class Steps:
             earliest = await self.finish(key, lock, deadline, read_ts)
         except ReadOnly:
             earliest = await self._finish_by_store(key, lock, deadline, read_ts)
-        if earliest and read_ts in self.pushed and lock.start_ts < self.checking[read_ts]:
-            # Two transactions that have each read what the other writes would push each other forever.
+        if earliest and self._check_gives_way(read_ts, lock.start_ts, earliest):
             raise conflict_on(key, "an earlier transaction writes {}")
         if earliest:
             self._min_commit_ts[lock.start_ts] = earliest
@@ -336,6 +338,19 @@ class Steps:
         self._first_met_s.pop(lock.start_ts, None)
         self._min_commit_ts.pop(lock.start_ts, None)
         return True
+
+    def _check_gives_way(self, read_ts: int, start_ts: int, earliest: int) -> bool:
+        """Return True if the reader is a commit that repeats its reads, and must yield to the live owner of a lock.
+
+        Such a reader holds locks itself. As in a prewrite, only the earlier of two transactions may therefore wait.
+        The owner began at `start_ts`, and cannot commit before `earliest`.
+        """
+        if read_ts not in self.checking or start_ts >= self.checking[read_ts]:
+            return False
+        if read_ts in self.pushed:
+            return True  # Two transactions that have each read what the other writes would push each other forever.
+        # An owner cannot be pushed before it has locked its primary key, which this very commit may hold.
+        return earliest <= read_ts and self._keeps_blocking(start_ts)
 
     async def _finish_by_store(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
         """Ask the store that has the lock to finish it, because a client with the role `reader` may send no steps."""

@@ -158,6 +158,18 @@ async def test_a_check_that_was_pushed_gives_way_to_an_earlier_transaction():
 
 
 @virtual
+async def test_a_check_waits_only_briefly_for_an_earlier_transaction_that_it_cannot_push():
+    for read_ts, start_ts, expected in ((40, 19, Conflict), (40, 21, False), (41, 19, False)):
+        regions = ScriptedRegions()
+        regions.steps.checking = {40: 20}
+        without_primary = Answer(Outcome.ALIVE, start_ts + 1)
+        regions.answer(CheckStatus, b"p", without_primary, without_primary)
+        assert not await look_up(regions, blocked(start_ts), read_ts)
+        await asyncio.sleep(2 * LOCK_GRACE_S)
+        assert await results(regions.steps.clear([blocked(start_ts)], now() + 5, read_ts)) == [expected]
+
+
+@virtual
 async def test_a_lock_expires_after_its_last_millisecond_and_is_resolved_as_its_primary_key_says():
     lock = decode_lock(lock_record(20))
     for late_ms, key, status, commit_ts in (

@@ -681,6 +681,13 @@ async def a_pushed_commit_gives_way_to_an_older_transaction(t):
 
 
 @script
+async def a_check_gives_way_to_an_older_transaction_that_waits_for_its_primary_key(t):
+    older = await t.other.timestamp()
+    t.before("PREWRITE a", partial(t.lock, b"z", start_ts=older, primary=b"a"))
+    await once(t, change("z", "a"))
+
+
+@script
 async def ranges_are_locked_in_regions_that_the_client_does_not_know(t):
     async def split(key):
         await t.sim._patiently(key, partial(t.sim.operator.split, key=key))
