@@ -6,8 +6,6 @@ A writer puts random values of 100 bytes as fast as it can, in alternating round
 processor times show the cost even on a machine that has no core to spare for the follower.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

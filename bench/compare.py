@@ -12,8 +12,6 @@ the pairs of adjacent turns, so a machine whose speed drifts changes it little. 
 clear that none of its rows is worse, or until its time is up.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Options of the benchmarks that run under pytest."""
 
-from __future__ import annotations
-
 import pytest
 
 

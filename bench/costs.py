@@ -7,8 +7,6 @@ depend on the load of the machine. The exit status is 1 if one has grown by half
 temporary folder on a disk. The helper process of a shared directory is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ returns its figures. The other build runs between two turns, so a turn should le
 must use only what the last release offers too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -4,8 +4,6 @@ Both are called through the same methods, with default options. The cluster has 
 regions. A figure is the real time of one call, or of one call by each of 32 tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

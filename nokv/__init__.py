@@ -8,8 +8,6 @@ This module is the public API. Importing it loads only the error classes, and ev
 `nokv.open` loads the engine, and `nokv.connect` loads grpc and asyncio.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder

@@ -10,8 +10,6 @@ Every error has a one-line message, an optional one-line `hint` that says what t
 command line. `get` returns None for a missing key, and does not raise.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 __all__ = [

@@ -5,8 +5,6 @@ prints how to replay it. NOKV_TEST_COUNTS sets the number of examples (see tests
 seeds, and the larger counts use random ones.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib.util
 import logging

@@ -6,8 +6,6 @@ Processor time includes the processes that a test has started and waited for. A 
 therefore counts for the module's last test, and a daemon that has left its parent does not count.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 NOKV_TEST_COUNTS selects them: `few` (make test), `t1` (make test-full) or `t2` (make test-long).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

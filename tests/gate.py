@@ -8,8 +8,6 @@
 `--adapters` also collects tests/adapters, which needs requirements/adapters.txt.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Generator

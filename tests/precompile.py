@@ -8,8 +8,6 @@ With fixed seeds, the plugin also keeps Hypothesis from parsing every module of 
 each worker several seconds, and would make the examples depend on unrelated code.
 """
 
-from __future__ import annotations
-
 import compileall
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Python imports are read with `ast`, and `cimport` lines are read as text.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import graphlib

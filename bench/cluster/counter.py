@@ -4,8 +4,6 @@ The tasks of one asyncio client add 1 to the same key, on three stores. The ways
 median of the rounds. Plain puts of one key show what the cheapest write costs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -5,8 +5,6 @@ One caller makes a steady stream of each call, on etcd through `etcd://` at its 
 call, divided by 60 ms. Our keys lie in two regions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -5,8 +5,6 @@ median time of a call without the path, divided by that with it, in rounds that 
 relays of `bench.cluster.delay`.
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 from collections.abc import Callable

@@ -10,8 +10,6 @@ tables to stdout. Wrong data ends the run, while a missed goal is only marked on
 It needs Linux, and about 1.8 GB of disk for each million records.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ The start is `nokv cluster up --detach` in a new directory, with all that its se
 interpreters take turns, and then their clusters idle side by side. Each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import resource

@@ -10,8 +10,6 @@ It needs about 0.9 GB of disk for each million records. With few records, lower 
 region is still copied in many parts.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -14,8 +14,6 @@ bulk          the gets of one client beside another's `put_many`
 `late` is p99 of the clients' delay in starting a call. Above a few hundred ms, this machine could not offer the load.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

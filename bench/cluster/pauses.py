@@ -8,8 +8,6 @@ It needs root and `nft`, and runs in a network namespace of its own. Each proces
 filter knows who has opened a connection.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ For each size, it fills a directory with records of about 250 bytes in three fam
 runs `nokv migrate run --to COORDINATOR --leave` with its defaults on a terminal, and judges the figures.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ head     One store has a queue that a watcher and a snapshot keep from being swe
          time for one look at the head, from either end.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import multiprocessing

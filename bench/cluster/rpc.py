@@ -7,8 +7,6 @@ no serialization, so the difference is the transport alone. The two alternate wi
 median. Processor time is that of the client and the server together, including grpcio's threads.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

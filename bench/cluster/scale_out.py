@@ -16,8 +16,6 @@ callers stays the same, and each has its own client, as the workers of a web ser
 process share one. In the end, the acknowledged puts are read back.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

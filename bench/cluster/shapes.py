@@ -11,8 +11,6 @@ load       pairs through put_many(atomic=False), 10,000 a call; on etcd Txns of 
 scan       these pairs again, as 64 prefixes; on etcd one Range for each
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Generator, Iterator, Sequence

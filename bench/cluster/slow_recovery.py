@@ -7,8 +7,6 @@ whenever they have used more. The result is the time until every region has answ
 that the stores used until then and in the ten seconds after.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -12,8 +12,6 @@ describes the workloads. The callers are:
 16 processes   processes with one blocking client each
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -7,8 +7,6 @@ if the change came first. The idle watchers watch other prefixes. For the last r
 100 regions.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -1,7 +1,5 @@
 """Adapters for NoKV and LMDB with the same durability: a finished call survives the death of the process."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 

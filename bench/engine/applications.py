@@ -5,8 +5,6 @@ sensors. Both stores take and return the same Python objects. Neither syncs each
 `synchronous=normal`. Each round begins with empty stores.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

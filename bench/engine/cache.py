@@ -6,8 +6,6 @@ measured after a warm-up, in which each process maps the files and writers start
 processor time of a process that imports the package, opens a cache, gets and sets one entry, and closes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import multiprocessing

@@ -6,8 +6,6 @@
 The files are dropped from the page cache before each round. The stores take turns, and each figure is a median.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

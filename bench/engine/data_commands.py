@@ -5,8 +5,6 @@ its rival alternate. The rows are the lines of Python's standard library, repeat
 A job whose rival is not installed is left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import importlib.util

@@ -4,8 +4,6 @@ NoKV's side runs through an open database, or through the function that the serv
 and formats. Keys have 16 bytes and come in random order, and values have 100 random bytes.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

@@ -7,8 +7,6 @@ python -m bench.engine.hot_paths --benchmark-autosave   # before a change; after
 The instructions are left out if valgrind is not installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -5,8 +5,6 @@ run the code that a user would write by hand, with `struct` for keys, and msgspe
 they are called directly, which is their fastest way, although it blocks the event loop while they wait for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

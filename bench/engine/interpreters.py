@@ -6,8 +6,6 @@ All processes take turns in each round. The clock is the processor time of the c
 work that other threads do, so a busy machine matters little. LMDB is the only fast peer that runs on all interpreters.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

@@ -10,8 +10,6 @@ median of the rounds. By default the larger size is 30 GB, or what the free disk
 A round takes minutes. With `--results FILE`, each trial is kept in that file, and a later run continues from there.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

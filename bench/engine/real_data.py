@@ -11,8 +11,6 @@ stores take turns, and each figure is the median of the rounds. Times are proces
 other work on the machine changes them little. Reads find a warm page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

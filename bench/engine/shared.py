@@ -6,8 +6,6 @@ Every call is a transaction of its own, so that it sees what other processes hav
 a process in every store. Only the row "put, synced" waits for the disk. Keys have 16 bytes and values 100.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import multiprocessing

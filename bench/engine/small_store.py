@@ -3,8 +3,6 @@
 Each public method of the store does one round and returns a Result. It prepares its inputs before it starts the clock.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -8,8 +8,6 @@ and is within the goal, or after a minute. The store is then compacted, which sh
 bytes written are the kernel's count, so this needs Linux. It needs twice the size of the store on the disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 Each run is a new process. The commands alternate, so that load on the machine affects all of them equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

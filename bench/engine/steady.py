@@ -7,8 +7,6 @@
 The stores take turns, and nothing waits for their compactions. Times are real times, and medians of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

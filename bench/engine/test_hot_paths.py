@@ -1,7 +1,5 @@
 """Times the five compiled hot paths and their rivals (hot_path_trials.py). hot_paths.py runs this."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

@@ -7,8 +7,6 @@ many short rounds, so that it needs two idle cores only for a moment. The last r
 the machine and the interpreter allow.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

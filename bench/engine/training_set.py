@@ -8,8 +8,6 @@ handle then gets each sample twice in random order, and scans them all. The page
 and each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

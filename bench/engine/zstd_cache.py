@@ -8,8 +8,6 @@ law, in which case the popular keys are scattered over the key space. NoKV also 
 buys.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

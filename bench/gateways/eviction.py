@@ -7,8 +7,6 @@ limit at which it keeps as many bytes of values as NoKV did. The exit status is 
 five points, overall or for one group of keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import subprocess

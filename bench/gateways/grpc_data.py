@@ -6,8 +6,6 @@ Both have three replicas on this machine, sync every write and read linearizably
 runs alternate, and each figure is their median. It needs `etcd`, and `node` with @grpc/grpc-js in NODE_PATH.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

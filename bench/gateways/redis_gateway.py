@@ -5,8 +5,6 @@ Processor time is that of the server's process. The part `peers` also runs Valke
 `valkey-server` and `kvrocks` are on the PATH.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

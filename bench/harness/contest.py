@@ -4,8 +4,6 @@ The stores take turns at each step, so that a change in the machine's speed affe
 equal. The clock is the wall's, because some steps use several processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

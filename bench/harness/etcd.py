@@ -3,8 +3,6 @@
 It is left out of the run if no `etcd` program is installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

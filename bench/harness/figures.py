@@ -1,7 +1,5 @@
 """Formats the figures of the tables."""
 
-from __future__ import annotations
-
 RATE = " (ops/s)"
 
 

@@ -6,8 +6,6 @@ one loop iteration with one system call. It is suitable only for benchmarks on l
 control for large messages, and it reports a failed call only as a missing message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

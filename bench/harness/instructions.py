@@ -4,8 +4,6 @@ Callgrind writes the count since its last report into a numbered file whenever t
 NoKV never does. Outside of `counting`, it does not count, and the process runs several times as fast.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

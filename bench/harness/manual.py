@@ -11,8 +11,6 @@ A table's caption says how much processor time the host took from the machine du
 if that was more than STOLEN_PERCENT_MAX.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import html

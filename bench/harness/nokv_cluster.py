@@ -3,8 +3,6 @@
 `bench.compare` also runs this module on the previous release, so it changes a running cluster only through commands.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Processor time of other processes, thread by thread, and counters of this one, from Linux's /proc."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs our gateway, redis-server and Apache Kvrocks as processes, for the benchmarks and the tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

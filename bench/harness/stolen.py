@@ -1,7 +1,5 @@
 """The processor time that the host of a virtual machine withholds from it, which Linux counts as "steal"."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A cancelled write has either happened completely or not at all. A cancelled `close` still closes the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

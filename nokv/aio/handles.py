@@ -4,8 +4,6 @@ The frequent calls are first tried inline, on the event loop. If they would wait
 as all others do. The steps are written out in each method, because a further coroutine would cost as much as a get.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
 from contextvars import copy_context

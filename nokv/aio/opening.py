@@ -1,7 +1,5 @@
 """`nokv.aio.open` opens a directory on a thread. If the waiting task is cancelled, the directory is closed again."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os

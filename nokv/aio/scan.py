@@ -3,8 +3,6 @@
 A scan fetches one chunk of items at a time, inline if it can and otherwise on a thread. A cancelled scan keeps the
 chunk that was being fetched, so continuing it misses nothing. A cancelled move leaves an iterator where it was."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import functools

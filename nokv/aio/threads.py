@@ -21,13 +21,12 @@ iterator could keep them waiting forever, so it stops at the next item instead.
 database that one loop opened (`asyncio.run`, a test's fixture) may be used and closed by the next.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import inspect
 import os
 import weakref
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -249,7 +248,7 @@ def threaded[**P, T](
         return result
 
     # Let `help` and `inspect.signature` show the blocking method's parameters.
-    signature = inspect.signature(method)
+    signature = inspect.signature(method, annotation_format=Format.STRING)
     receiver, *others = signature.parameters.values()
     if not any(other.kind is other.POSITIONAL_ONLY for other in others):  # compiled methods show `self, /`
         signature = signature.replace(parameters=[receiver.replace(kind=receiver.POSITIONAL_OR_KEYWORD), *others])

@@ -1,7 +1,5 @@
 """Transactions of a directory for asyncio. Writes are only collected in memory, so they are plain methods."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

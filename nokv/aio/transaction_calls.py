@@ -1,7 +1,5 @@
 """Runs the calls of one asyncio transaction one at a time and in their order, inline or on the threads of its host."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

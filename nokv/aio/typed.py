@@ -4,8 +4,6 @@ Each has a blocking view of the same data beside its asyncio handle. A method th
 the blocking view, inline or on one thread, so that no other task can come in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 

@@ -1,7 +1,5 @@
 """`AsyncDB.watch`: the changes of a directory as an asynchronous iterator."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -10,8 +10,6 @@ methods that are built from `get`, `put`, `delete` and `scan`.
 `typed.py` has the views with other keys and values than bytes, and `codecs.py` their encodings.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ The compiled `get`, `put` and `scan` of a directory repeat them in C; the differ
 A range is a pair (first, last) that stands for first <= key < last. A `last` of None means no upper bound.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 from operator import index

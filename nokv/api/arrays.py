@@ -4,8 +4,6 @@ numpy writes and parses each header. That takes much longer than copying a small
 have a few shapes, so the results are cached.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from functools import lru_cache

@@ -5,7 +5,7 @@ The writes of an asyncio transaction are plain methods, while those of a store a
 directory are subclasses of these two, in `nokv/aio/typed.py`.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, overload

@@ -1,7 +1,5 @@
 """The changes that a watcher returns, and the watchers of typed views, which decode them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Self

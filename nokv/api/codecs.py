@@ -4,8 +4,6 @@
 of numpy. Each is loaded on first use.
 """
 
-from __future__ import annotations
-
 import sys
 import typing
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads from annotations which data a record declares, and so which data a typed view must preserve. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import typing

@@ -1,7 +1,5 @@
 """The one syntax of durations in options and settings, such as `500ms`, `1h30m` or `4 weeks`. This module is pure."""
 
-from __future__ import annotations
-
 import re
 
 from nokv.errors import UsageError

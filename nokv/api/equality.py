@@ -7,8 +7,6 @@ values are compared part by part.
 A typed view asks for less: only the data that the value's type declares must be the same (declared.py).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections import deque

@@ -11,8 +11,6 @@ the only place that builds the line, so a condition cannot be separated from its
 user to fill in, and `...` stands for a server's usual options. `tests/project/test_hints.py` parses every hint.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from enum import Enum

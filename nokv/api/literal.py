@@ -9,8 +9,6 @@
 character, so an escape sequence in a key cannot reach a terminal.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

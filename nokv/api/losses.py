@@ -17,8 +17,6 @@ fair_queue.py says who waits for whom. engine/claims.py keeps the queue of a dir
 cluster/raftstore/kv/claims.py that of a store.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 This module never imports numpy. A program that has not imported it cannot have one of its objects.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque

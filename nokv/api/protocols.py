@@ -5,7 +5,7 @@ A new store method is declared here, in a blocking protocol, and implemented in 
 and `Sum` tell it what a typed view encodes and decodes.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

@@ -3,8 +3,6 @@
 A range (first, end) has the keys with first <= key < end, and an `end` of None means no bound.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise

@@ -7,8 +7,6 @@ another value to some later `get`.
 See docs/internals/formats/typed.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Handles the keys, values and stored rows that the codecs of a typed view refuse. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable

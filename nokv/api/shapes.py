@@ -4,8 +4,6 @@ The types are taken as msgspec and pydantic have understood them. Anything that 
 a constraint, a validator or a union of two classes. Each write of such a type is read back and compared (records.py).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import inspect

@@ -10,7 +10,7 @@ public methods of its handle. The handle's `typed` passes in anything else that 
 those of asyncio.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import contextlib
 import importlib

@@ -4,8 +4,6 @@ The three protocols differ only in the class of the view, which Python's types c
 before a type in each list of overloads, because pyright takes a module for a `type[V]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 

@@ -9,8 +9,6 @@ in every correct program. A prefix only tests for equality, which Python allows.
 kind is not stored there at all, because it could then never match.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 

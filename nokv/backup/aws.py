@@ -4,8 +4,6 @@ botocore reads the profiles and chooses the credentials, so requests are signed 
 environment. obstore never looks for credentials itself, because its order of sources is another.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ An option in the URL wins over obstore's variables, these over a connection stri
 and AZURE_STORAGE_KEY. A key or an endpoint that was given for one account is never used for another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Runs a call that may stall in a thread of its own, so that a signal or a timeout can end the wait for it."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -6,8 +6,6 @@ Nothing else is ever removed, and no other file's mode is changed. The code call
 the file UNFINISHED its *mark*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Writes a new database from sorted rows. It needs no log, memtable or compaction, and writes each table once."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterable, Iterator, Mapping

@@ -10,8 +10,6 @@ A restore must never silently fall back to older data. If a backup that cannot b
 refuses, and the user has to name the backup to restore.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import heapq

@@ -8,8 +8,6 @@ docs/internals/formats/backup_changes.md has the format.
 A *base* is an ordinary backup. The writer is a *follower*, a process that reads the later changes of the same source.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import json

@@ -8,8 +8,6 @@ Where most rows have changed, a new base is cheaper than the changes. That is me
 stored, because a second pass would take longer than a full backup.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 from bisect import bisect_left, bisect_right

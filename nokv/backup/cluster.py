@@ -1,7 +1,5 @@
 """Reads all families of a cluster at one timestamp, in the order of a directory."""
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

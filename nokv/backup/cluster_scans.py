@@ -1,7 +1,5 @@
 """Reads the families of a cluster in order, while the next region is already being scanned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Sequence

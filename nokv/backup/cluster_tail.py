@@ -4,8 +4,6 @@ A watcher keeps a request waiting at each region, so every batch of writes costs
 takes a timestamp once a second, and asks each region for everything up to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

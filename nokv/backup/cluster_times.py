@@ -1,7 +1,5 @@
 """Checks that a timestamp which a user has given lies within the life of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv.admin.core.admin import Admin

@@ -4,8 +4,6 @@ A cluster keeps serving, and keeps the versions of one timestamp while they are 
 and compared with what was sent before it gets its final name.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass

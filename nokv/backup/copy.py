@@ -7,8 +7,6 @@ An empty directory first takes those tables of another one that it can take as f
 Throughout, `row` is a row of the source, and `present` the row that the target has for the same key.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections import Counter

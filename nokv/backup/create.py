@@ -6,7 +6,7 @@ backup, and returns when that has been read back and committed. With `full` it s
 `must_exist`, a repository that holds no backup yet is refused with NotFound.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import shlex
 import sys

@@ -7,8 +7,6 @@ encrypted with a random key of the repository, which a small object holds, encry
 That object is a *key object*. The *guard* is a false backup that keeps earlier releases from adding plain ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Opens the source and the target of `nokv copy`, and remembers the timestamp of an unfinished copy."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from functools import partial

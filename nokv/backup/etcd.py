@@ -4,8 +4,6 @@ A member's newest writes are only in its Raft log, and replaying that log writes
 a copy. The result has no membership and no log, like a directory of `nokv etcd import`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shutil

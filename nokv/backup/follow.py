@@ -12,8 +12,6 @@ they only store the same changes twice.
 in tests/sim/backup.py drives it in one thread.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ A frame is a checksum, a header, and a compressed body with all keys and then al
 See docs/internals/formats/backup.md.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ other's head, or has knowingly left that head behind, as a restore of an earlier
 outdated, they are *rivals*, and only the user can choose. docs/internals/backup_histories.md has examples.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from bisect import bisect_right

@@ -4,8 +4,6 @@ A backup's *list* names its files. A *run* is the rows that one backup adds to t
 builds on (runs.py). A restore needs the runs of all its ancestors.
 """
 
-from __future__ import annotations
-
 import calendar
 import json
 import re

@@ -1,7 +1,5 @@
 """Reserves a timestamp of a running cluster, so that it can still be backed up later."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import nokv

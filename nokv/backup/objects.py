@@ -1,7 +1,5 @@
 """A backup repository in S3, Google Cloud Storage or Azure Blob Storage, through obstore."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -4,8 +4,6 @@ A directory's *mode* says who owns it. It is "standalone" until it is promoted t
 to become that cluster's first store, and "cluster" once a store has served it.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 

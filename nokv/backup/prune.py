@@ -9,8 +9,6 @@ The marks are empty files in a backup's folder (catalog.py), and a backup's *lis
 *follower* is a running `backup follow`. It stores a backup, its *base*, and then a *chain* of changes (chain.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -13,8 +13,6 @@ The outbox is bounded. While it is full, nothing is read. The source then either
 the chain ends with a named gap.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

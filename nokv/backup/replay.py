@@ -9,8 +9,6 @@ a gap, because an older state would lack writes without the user noticing. `repl
 continues the previous one, and writes its changes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Opens a backup repository, which is a folder or a bucket."""
 
-from __future__ import annotations
-
 import os
 import re
 

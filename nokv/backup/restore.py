@@ -4,7 +4,7 @@ A backup of format 3 consists of *runs* of tables (runs.py). Run 0 has all rows,
 A *follower* (`backup follow`) may have stored a *chain* of later writes after a backup, which is then called its base.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import os
 import time

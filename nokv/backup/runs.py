@@ -7,8 +7,6 @@ The fingerprints are stored in *blocks* of keys, each key with an *item*: the fi
 delete. The run's "keys" files hold the blocks, and its "blocks" file is their index.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 from bisect import bisect_left

@@ -7,8 +7,6 @@ replica come from the original of its promotion, if the directory still has that
 A *promotion* has turned a standalone directory into this store, and its *original* is the database as it was before.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The interface to the files of a backup repository, and its implementation for a folder."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

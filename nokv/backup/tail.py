@@ -7,8 +7,6 @@ All times are cluster timestamps. A *position* is a directory's sequence or a cl
 sequence that has no record in the log, so that the tail cannot deliver its write.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import ExitStack

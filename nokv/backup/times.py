@@ -1,7 +1,5 @@
 """Parses and formats the points in time that `--at` accepts, and the periods of `--keep`."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -5,8 +5,6 @@ and its ancestors are the backup's *chain*. Its *list* names its files, and empt
 (catalog.py). docs/internals/formats/backup.md says why an upload is safe beside a prune, which removes old backups.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

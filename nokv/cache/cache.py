@@ -21,7 +21,7 @@ The functions after the class are the interface for nokv.compat.diskcache. They 
 should not see them.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import contextlib
 import functools

@@ -8,8 +8,6 @@ this process stores gets that name. Each later one gets a private name with a ra
 its module has replaced. An object with a private name is a miss in other processes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import weakref

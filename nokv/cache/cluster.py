@@ -5,8 +5,6 @@ settings takes several requests and a replicated write. A thread does it here, s
 thread starts with the first read, and ends when there has been none for a while.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

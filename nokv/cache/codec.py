@@ -7,8 +7,6 @@ It is a head and a body, which is JSON unless the value is bytes, text or an int
 Modules that only some keys and values need are imported on first use, because a short program pays for each import.
 """
 
-from __future__ import annotations
-
 import struct
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Collection, Iterable

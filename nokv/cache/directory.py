@@ -10,8 +10,6 @@ All of this applies only to a cache with a size limit, whose entries may be lost
 database, and raises the error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

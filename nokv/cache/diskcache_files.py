@@ -3,8 +3,6 @@
 A cache cannot use them, and would look empty in their folder. So it refuses that folder until they have been imported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A Django cache backend: "BACKEND": "nokv.cache.django.Backend". OPTIONS are the arguments of `nokv.Cache`."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -7,8 +7,6 @@ with its access time, its expiry and its tag.
 An `expires_ms` is a Unix time, or 0 for an entry that does not expire. A `tag` is encoded, and empty if there is none.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -17,8 +17,6 @@ A *generation* is one database of a cache's directory, and the *label* is a file
 (layout.py). The *control page* is the shared memory of the processes that have the database open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

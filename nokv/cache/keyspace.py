@@ -3,8 +3,6 @@
 Every key of a cache begins with `MARK`, which keeps it apart from the program's keys in any family.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@ cannot be opened.
 See docs/internals/formats/cache.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

@@ -12,8 +12,6 @@ the result of a memoized function. A *plain* value is one that JSON has as it is
 depends on the process's hash seed.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import dataclasses

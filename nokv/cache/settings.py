@@ -1,7 +1,5 @@
 """The settings that are stored with a cache: its size limit, and those of diskcache."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -10,8 +10,6 @@ One thread of all processes makes room at a time, which is called having the *tu
 caches in a directory. Throughout, `limit` is the size limit of this one in bytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

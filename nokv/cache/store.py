@@ -9,8 +9,6 @@ record that an entry was used, so that eviction spares it. The *sweeper* evicts,
 (sweeper.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -12,8 +12,6 @@ counts as a share of the size limit at that time, so the clock keeps rising when
 An entry has the time of its write. A later read is noted under a key of its own, so reading never rewrites a value.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs `nokv compact`, and shows its progress on a terminal."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import suppress

@@ -4,8 +4,6 @@ The format `simple` prints one line per entry with tab-separated fields, and `js
 selects a single field.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, NoReturn

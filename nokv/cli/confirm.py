@@ -1,7 +1,5 @@
 """The confirmation before a command that can lose data: the user types the name of the affected object."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

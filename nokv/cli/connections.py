@@ -1,7 +1,5 @@
 """Named connections: `@prod` stands for an address and a certificate folder in the user's connections.toml."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -5,8 +5,6 @@ library), DEMO_DIR (by default artifacts/demo) and KEEP=1 (leave the cluster run
 summary.txt to artifacts/migration. The exit code is 0 only if every check passed.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

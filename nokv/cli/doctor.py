@@ -1,7 +1,5 @@
 """`nokv doctor`: find problems of this machine that would affect NoKV, and suggest fixes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -5,8 +5,6 @@ JSON is laid out token by token. Parsing and dumping it would change numbers and
 A shape is the kind of data that a value seems to hold, such as text, an int or a JSON object (`shapes.py`).
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

@@ -3,8 +3,6 @@
 `data` is a database directory, and `c` is the directory of a local cluster.
 """
 
-from __future__ import annotations
-
 __all__ = ["epilog_of"]
 
 # The key is "module:attribute" of the command, without the package. Each example leaves out the word `nokv`.

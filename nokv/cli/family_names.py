@@ -1,7 +1,5 @@
 """Finds the names of a cluster's families, so that a command can print its raw keys."""
 
-from __future__ import annotations
-
 import click
 
 import nokv

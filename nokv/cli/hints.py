@@ -5,8 +5,6 @@ only works as printed once it has the user's `--db` and certificate. The hint of
 so it is read as text, and each command's own parser says which options it takes.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

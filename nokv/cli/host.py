@@ -3,8 +3,6 @@
 The host may supply an open database and may print results itself.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Protocol

@@ -5,8 +5,6 @@ process and describes its protocol. It has no thread, connection or event loop, 
 From then on, the child is like the command that it stands for, also in the list of processes.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

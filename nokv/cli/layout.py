@@ -1,7 +1,5 @@
 """Fits text and tables to the width of a terminal without dropping any content."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import textwrap

@@ -1,7 +1,5 @@
 """Redraws a view periodically: full screen on a terminal, and otherwise one frame after another."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import select

@@ -1,7 +1,5 @@
 """Decides what the name of a target stands for. Every command, `copy` and the shell use `resolve_target`."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Literal, NamedTuple

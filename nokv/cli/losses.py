@@ -5,8 +5,6 @@ exactly this range from a backup. The bounds of a region are raw keys, in which 
 with its id (`nokv.cluster.keyspace`), so the second half of this module translates them into families and their keys.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -14,8 +14,6 @@ A command does not print its own errors. It raises a NoKVError, whose class has 
 builds on these two, so an error reads the same there.
 """
 
-from __future__ import annotations
-
 import _thread
 import errno
 import gc

@@ -1,7 +1,5 @@
 """`nokv help`, `nokv completion` and `nokv man`. All three are generated from the commands themselves."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Answers `--version` and `--help` where the packages that a command needs are not installed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import NoReturn

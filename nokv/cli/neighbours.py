@@ -4,8 +4,6 @@ A shape is the kind of data that a key or value seems to hold, such as text, an 
 typed view is `db.typed`, which decodes every row that it scans.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from typing import Any

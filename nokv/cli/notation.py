@@ -8,8 +8,6 @@ for one word.
 A typed key is a sequence of parts, and the stored form of each part begins with a tag, one byte that gives its type.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple

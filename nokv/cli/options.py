@@ -1,7 +1,5 @@
 """Helpers for declaring the options that commands of several groups have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

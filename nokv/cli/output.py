@@ -7,8 +7,6 @@ and everything else to stderr. On a terminal, text is coloured (`theme.py`) and 
 A host is a program that runs commands in its own process, such as the shell. It may print results itself (`host.py`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

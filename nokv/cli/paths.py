@@ -4,8 +4,6 @@ They expand `~`, which a shell leaves alone in `--dir=~/x`, in quotes and in var
 `@NAME` from becoming a new folder, and complete `@NAME`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING, Any

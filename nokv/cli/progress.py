@@ -1,7 +1,5 @@
 """The line on which a long command shows how far it is, and how long the rest will take."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -12,8 +12,6 @@ and so is a write to the rows that the Redis server or a cache keeps in its own 
 refusals off.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

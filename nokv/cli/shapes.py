@@ -3,8 +3,6 @@
 A shape is a phrase for messages, and equal phrases mean equal shapes. Shapes are never stored.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

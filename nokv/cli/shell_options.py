@@ -3,8 +3,6 @@
 The shell is a separate package that imports this one, so `nokv shell` replaces its own process with the shell's.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable

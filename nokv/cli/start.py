@@ -5,8 +5,6 @@ work. So this file does the work if the words can mean nothing else, and the ful
 other case it has had no effect, and the full command runs. Errors are reported by `main.py` either way.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -1,7 +1,5 @@
 """Decides what a closed or failing standard stream means for a command, and whom standard input is meant for."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

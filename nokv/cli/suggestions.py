@@ -1,7 +1,5 @@
 """Suggests a command for a word that is none: a misspelling, or a command of another database's shell. Pure."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection
 

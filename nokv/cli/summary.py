@@ -1,7 +1,5 @@
 """Prints the summary of a demo or migration run, and writes it as summary.json and summary.txt."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

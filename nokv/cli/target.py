@@ -8,8 +8,6 @@ as a parameter. The certificate and the cluster are also recorded in click's con
 command needs them, for example to print a key with the name of its family. The `current_...` functions read them.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Terminal colours. NOKV_THEME selects dark, light or mono. NO_COLOR and TERM=dumb select mono."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Walks the tree of commands, for the shell, the man pages and the generated reference."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Measures the keys and bytes of families by prefix, for `du`, `families` and `count`: from samples, or by a scan."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass, field

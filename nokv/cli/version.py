@@ -1,7 +1,5 @@
 """`nokv version`: print the versions that a bug report needs."""
 
-from __future__ import annotations
-
 import platform
 import sys
 

@@ -1,7 +1,5 @@
 """`nokv watch COMMAND`: run any command repeatedly and show its latest output."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

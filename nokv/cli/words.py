@@ -6,8 +6,6 @@ JSON is a single word, including its spaces and quotes, exactly as it was typed.
 starts a redirection, which takes the rest of the line. A `#` between spaces starts a comment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -15,7 +15,7 @@ The client caches routes but never relies on them, because every request carries
 checks it. Importing this package loads neither grpc nor asyncio.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import os
 from typing import TYPE_CHECKING, Any, cast

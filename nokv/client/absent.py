@@ -1,7 +1,5 @@
 """The methods of a directory that a cluster does not have. Each raises NotSupported and names an alternative."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NoReturn
 

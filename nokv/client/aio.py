@@ -11,7 +11,7 @@ A raw key is a key as the servers store it, which in a named family begins with 
 (nokv/cluster/keyspace.py). A hold is a timestamp whose versions the cluster keeps (`hold.py`).
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import os
 import random

@@ -1,7 +1,5 @@
 """The checks of arguments that only a client has: sizes, addresses, `read` and `versions`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Literal
 

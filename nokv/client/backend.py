@@ -9,8 +9,6 @@ no snapshot: it succeeds if the keys that were read still have the same values. 
 or snapshot, which may still be on its way.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence

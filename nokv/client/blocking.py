@@ -9,7 +9,7 @@ A switch to that thread and back costs more than a small call. So the common cal
 Iterables are consumed on the caller's thread too, because they may call the client themselves.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import contextlib
 import functools

@@ -5,8 +5,6 @@ The iterable of an asyncio caller blocks the loop instead, for any length of tim
 Other tasks also get a turn while a slow iterable fills one slice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -6,8 +6,6 @@ path, which looks up routes, clears locks and retries. The modules for transacti
 program with only gets and puts starts faster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -8,8 +8,6 @@ A store of a cluster adds decimal numbers and 64-bit integers itself, in one req
 those of etcd and TiKV, need a transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 The file describes a local cluster, or names the coordinators of a cluster on several machines.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

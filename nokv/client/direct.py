@@ -8,8 +8,6 @@ There are no retries here: a call that cannot be sent soon is left to the event 
 also in a signal handler, so no thread ever blocks on the lock of a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

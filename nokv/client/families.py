@@ -1,7 +1,5 @@
 """The catalog of a cluster's families. It is one ordinary value, which transactions change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv.client.backend import Backend, Commit, Restarts, Scan

@@ -6,8 +6,6 @@ connections. So the child marks every inherited backend, never runs it and never
 scans and watchers belong to their backend, and raise Forked. A client goes on with `Backend.successor`.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A `Hold` keeps the cluster from collecting the versions that a snapshot still reads. `txn/oracle.py` renews it."""
 
-from __future__ import annotations
-
 from nokv.cluster.timestamps import physical_ms
 
 __all__ = ["HOLD_MS", "SNAPSHOT_HOLD_MS", "Hold"]

@@ -4,8 +4,6 @@ A `Keyspace` translates the keys of one family to the raw keys that the cluster 
 families are in one range, the area, and begin with the family's id (nokv/cluster/keyspace.py).
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Each caller does one operation at a time on a random key. A `ClientTimer` reads 
 when an operation begins, when its message is submitted, when the answer arrives, and when it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The event loop of all blocking clients. There is one per process, on its own thread, until the process ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,6 +1,6 @@
 """Opens the directory, or creates the asyncio client, that an address names."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import os
 from typing import TYPE_CHECKING, cast

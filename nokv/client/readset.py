@@ -1,7 +1,5 @@
 """Records the reads of a serializable transaction, so that its commit can check them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from hashlib import blake2b
 

@@ -7,8 +7,6 @@ requests with `StreamBroken`, which says whether a request may have reached the 
 on demand. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -4,8 +4,6 @@ A transaction that commits in two phases leaves *locks* on its keys until it is 
 one request of that protocol to one region. `Steps` (client/txn/steps.py) sends them, and has the details.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING

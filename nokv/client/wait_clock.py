@@ -4,8 +4,6 @@ During such a pause no request is sent and no answer is read, so the pause says 
 to hold back the calls to a store uses this clock. Deadlines do not, because a caller's timeout is real time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

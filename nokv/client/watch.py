@@ -1,7 +1,5 @@
 """The iterators that `watch` returns on a cluster. `txn/feed.py` fetches their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

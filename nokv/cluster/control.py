@@ -8,8 +8,6 @@ An *incarnation* is the number of one start of a store, which the meta-root reco
 tenure of the lease. A *move* is a series of operations that takes a region's replicas to other stores.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

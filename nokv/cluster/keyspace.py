@@ -12,8 +12,6 @@ The *area* [AREA_START, AREA_END) holds the catalog and the families, and stores
 every range here, an empty upper bound means "no bound".
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 from operator import itemgetter

@@ -14,8 +14,6 @@ bytes may match by chance, which does no harm, because `parse_typed` gives the s
 unpickled, and no result contains a control character.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from datetime import date, datetime

@@ -1,7 +1,5 @@
 """The report in which a store, a coordinator or a meta-root names its release and its formats."""
 
-from __future__ import annotations
-
 from nokv._version import __version__
 from nokv.cluster.control import FORMATS
 from nokv.pb import meta_pb2

@@ -10,8 +10,6 @@ A listing therefore reads only sizes, and a byte range only its pieces. Writes a
 is consistent, so a reader never sees pieces of two values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from itertools import groupby

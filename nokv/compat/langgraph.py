@@ -15,7 +15,7 @@ value. A *thread* is LangGraph's word for one conversation with a graph.
 The metadata is separate from the state, so that a filtered listing does not read the states that it leaves out.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import asyncio
 import json

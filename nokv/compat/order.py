@@ -19,8 +19,6 @@ nothing is written, and its exception is wrapped in `ComparatorFailed`.
 docs/internals/formats/order.md has the layout.
 """
 
-from __future__ import annotations
-
 import enum
 import threading
 from bisect import bisect_left, bisect_right, insort

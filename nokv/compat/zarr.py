@@ -6,8 +6,6 @@
 zarr calls a store from an event loop of its own, so the store takes a blocking handle and uses it on threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -4,8 +4,6 @@ The dashboard has no reader and no verdict of its own, so it agrees with the com
 only the event loop touches `Responses`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Runs the drills that pages request, one at a time on a thread, and records them in the timeline."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

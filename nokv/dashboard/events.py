@@ -1,7 +1,5 @@
 """Builds the timeline's entries from the rooted log and from the differences between two updates. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

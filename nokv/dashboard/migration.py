@@ -4,8 +4,6 @@ A migration *promotes* an embedded directory to the first store of a cluster, an
 A new replica is first "waiting", then "copying" as a learner, and at last it "votes".
 """
 
-from __future__ import annotations
-
 from nokv.admin.promotion.status import status
 from nokv.dashboard.regions import Route, Row
 from nokv.dashboard.responses import Json

@@ -10,8 +10,6 @@ The *planes* are the meta-roots, the coordinators and the stores. The *rooted lo
 cluster's metadata. A *drill* is a failure that an operator causes on purpose in a local cluster.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from itertools import takewhile

@@ -3,8 +3,6 @@
 The planes are *truth* (the meta-roots), *control* (the coordinators) and *execution* (the stores).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from nokv.dashboard.regions import Row

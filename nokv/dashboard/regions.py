@@ -1,7 +1,5 @@
 """The table of regions: those of the cluster's status, in the form that the page shows. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

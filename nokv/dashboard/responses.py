@@ -4,8 +4,6 @@ Everything here comes from a `Reading`, which is one result of `nokv status`, ex
 the status, the dashboard remembers what a process has said before it fell silent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Computes the samples for the charts, one per second, from the stores' counters. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any

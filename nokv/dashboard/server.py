@@ -3,8 +3,6 @@
 The *watcher* repeats the cluster's status, and the *model* turns it into the data of the page.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -5,8 +5,6 @@ The page's static files are public, because they reveal nothing about a cluster.
 The Host header must name this server, which defeats DNS rebinding. GET requests change nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection

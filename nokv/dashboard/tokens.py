@@ -3,8 +3,6 @@
 A token file has one `NAME ROLE TOKEN` per line, and must be readable only by its owner.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

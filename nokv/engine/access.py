@@ -20,8 +20,6 @@ The compiled store has two flags for writers. While `_ready` is false, each writ
 `_exclusive` is true during `alone`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import threading

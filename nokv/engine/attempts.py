@@ -1,7 +1,5 @@
 """The attempts of a directory's `run` after its first conflict. nokv/api/losses.py decides, and this module acts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, cast

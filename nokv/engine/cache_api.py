@@ -6,8 +6,6 @@ server_api.py, these are functions and not methods, because `nokv.DB` is public 
 Unless a function says otherwise, `db` was opened with `shared=True`, and Closed is raised once it has been closed.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, cast
 

@@ -31,7 +31,7 @@ with several steps on disk comes as a pair. The public one checks that it has no
 and has the locks and their order. The end of this file handles forks and the exit of the interpreter.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import contextlib
 import os

@@ -3,8 +3,6 @@
 A program that has configured no handler gets no output, and does not pay for importing `logging`.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import sys

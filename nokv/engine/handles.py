@@ -13,7 +13,7 @@ These classes cannot declare the compiled methods without hiding them from type 
 The concrete classes repeat `__hash__` and `__reduce__`, because the compiled base class comes first in the lookup.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from operator import methodcaller

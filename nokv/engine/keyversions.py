@@ -10,8 +10,6 @@ added to all versions and lifts them above those that were returned before. The 
 so it can be made durable before the directory becomes a database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from typing import Any

@@ -5,8 +5,6 @@ memtables. So a fixed number of blocks is read, spread evenly over the tables, a
 memtables and from the references to value files, in proportion to their sizes. Entries that no reader sees are dropped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial

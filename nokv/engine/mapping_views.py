@@ -4,8 +4,6 @@ The views of `collections.abc` list the keys and then look up each value, so a c
 or make it fail. Each loop over these views is one scan instead, which reads one snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator, ValuesView
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """`nokv.open`: the checks and the locking that come before a database object is created."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from typing import Any, Unpack, cast

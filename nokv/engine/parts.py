@@ -9,8 +9,6 @@ or expired entries. The *cleaner* finds it, and the *reclaimer* is the timer tha
 holds the database's locks, and its `refusal` is the reason why all writes are refused, if they are.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import partial

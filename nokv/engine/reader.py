@@ -21,8 +21,6 @@ tables is correct as long as no sequence is missing inside it. Otherwise, after 
 read again.
 """
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ change it raise ReadOnly and Closed as its methods do. Any thread may call them,
 and do not belong on an event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -12,8 +12,6 @@ The compiled base class (_ext/db/transaction.pyx) has the state and the frequent
 writes have come in between or the write has to wait. Those commits come here, to `_commit_checked`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from itertools import islice, zip_longest

@@ -4,8 +4,6 @@ A watcher is a position in the log, so it costs the writers neither memory nor t
 keeps its newest segments after a flush (`WATCHED_SEGMENTS` in wal/log.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import weakref

@@ -10,8 +10,6 @@ Only the thread touches the cursors and the index. Owners reach it through a que
 may close a subscription at any time.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque

@@ -4,8 +4,6 @@ Importing the modules of a server creates more than 100,000 objects that live un
 threshold the collector walks them again and again, which takes about a fifth of the start-up time.
 """
 
-from __future__ import annotations
-
 import gc
 
 __all__ = ["begin_startup", "end_startup"]

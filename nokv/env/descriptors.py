@@ -8,8 +8,6 @@ A daemon may close its streams at any time, so the library does this before each
 Compiled code does the same (`nokv/_ext/base/disk.pyx`).
 """
 
-from __future__ import annotations
-
 import os
 
 __all__ = ["fill_standard_descriptors"]

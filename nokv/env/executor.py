@@ -5,8 +5,6 @@ uses no lock that is implemented in Python: a KeyboardInterrupt inside `Conditio
 forever. It uses only `threading.Lock` in a `with`, and SimpleQueue, whose operations are atomic C calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import sys

@@ -5,8 +5,6 @@ releases its arguments only when all functions have returned, and before any mod
 finalizer is therefore the last thing to run while the interpreter is whole.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 from collections.abc import Callable

@@ -13,8 +13,6 @@
 - On macOS, syncs use F_FULLFSYNC, because fdatasync does not reach the medium.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

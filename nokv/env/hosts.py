@@ -1,7 +1,5 @@
 """What the program that hosts this interpreter allows."""
 
-from __future__ import annotations
-
 import sys
 
 __all__ = ["threads_are_safe"]

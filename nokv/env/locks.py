@@ -4,8 +4,6 @@ Python may run a signal handler after a compiled `__enter__` has returned, but b
 If the handler raises, `__exit__` is never called.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from operator import attrgetter, methodcaller
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tells NoKV's own files from a user's files of the same name. Nothing else may be removed or overwritten."""
 
-from __future__ import annotations
-
 import stat
 
 from nokv.env.files import file_mode

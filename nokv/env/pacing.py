@@ -1,7 +1,5 @@
 """Reads a program's iterable on the event loop's thread without starving the other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable

@@ -3,8 +3,6 @@
 Such a name is used as it is if it exists exactly as it is written, because that folder may hold a database.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -4,8 +4,6 @@ afterwards.
 A path is a `str`, absolute or relative to the current directory. Ports do not interpret it further.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Finds out how many processors a process may use, and how close a thread is to the time that it can get."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

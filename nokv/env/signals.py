@@ -4,8 +4,6 @@ Python runs signal handlers on the main thread between any two bytecodes, and Ct
 belongs on another thread (`nokv.env.executor.Undisturbed`), but for a short one that would cost more than the work.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal` without its slow conversions to enums
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Measures elapsed time together with the thread's processor time. The difference is time spent waiting."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A byte-order mark (UTF-8, UTF-16, UTF-32) and gzip compression are recognized. T
 encoding that the caller names. Known binary formats are refused by name. An encoding is never guessed.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

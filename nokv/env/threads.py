@@ -1,7 +1,5 @@
 """A thread that the main thread can start without risk from Ctrl-C."""
 
-from __future__ import annotations
-
 import _thread
 import contextvars
 import threading

@@ -4,8 +4,6 @@
 write a temporary file, sync it, rename it and sync the directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

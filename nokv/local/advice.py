@@ -3,8 +3,6 @@
 In a *site*, which `nokv cluster init` has prepared, machine N has the folder node-N, and N is the id of its servers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ Every user of a machine can reach a port on loopback. A cluster that grows from 
 read is therefore *private*: it uses mutual TLS, with an authority in its own folder that only the owner can read.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ A *node* is one machine of the site, and its number is the id of its store and o
 nodes, which join the cluster or take on a meta-root, and *leaving* ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The checks of `nokv doctor`. Each function examines one aspect of this machine and leaves no lasting change."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

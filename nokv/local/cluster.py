@@ -13,8 +13,6 @@ A process is signalled only if its pid and identity still match those recorded a
 kernel's ephemeral range, so that no outgoing connection can occupy one when `start` needs it again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """The dashboard as one more process of a local cluster. `nokv cluster down` stops it with the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord, free_ports

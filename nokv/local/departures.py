@@ -4,8 +4,6 @@ The rooted log is the only record of a removal, because any command may have mad
 in cluster.json, so that their ids and directories are never given to new ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -6,8 +6,6 @@
 One thread runs a drill. Any thread may call `report` and `end`.
 """
 
-from __future__ import annotations
-
 import datetime
 import getpass
 import json

@@ -1,7 +1,5 @@
 """An etcd server inside the calling process, for tests and small programs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from concurrent.futures import Future

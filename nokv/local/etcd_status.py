@@ -1,7 +1,5 @@
 """Queries the status of the etcd members of a local cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 The checks query the other processes and use a real client. They never write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

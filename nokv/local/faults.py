@@ -6,8 +6,6 @@ For example:
         ...  # store-2 is running, but cannot reach any other process
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal

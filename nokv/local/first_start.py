@@ -1,7 +1,5 @@
 """Starts a new local cluster, and creates region 1 with its replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

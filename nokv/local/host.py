@@ -1,7 +1,5 @@
 """The real processes and folders of this machine, as the ports in `ports.py` describe them."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ That process reads one line of JSON for each server, with its `command`, the `ar
 It answers with the line `pid NUMBER`, and ends when its input is closed. The servers outlive it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ of release 0.8.0 created a whole local cluster in its place. When the real folde
 store and meta-root find directories of their own names, which belong to the wrong cluster.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The plan is made again at every start, so an edited file, a new option and a mov
 that is left out keeps its last value.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

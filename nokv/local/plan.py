@@ -1,7 +1,5 @@
 """Turns the options of `nokv cluster up` into the description of a local cluster, or into changes of it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The ports from a procedure to the processes and folders of this machine. `host.py` has the real ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path

@@ -4,8 +4,6 @@ On Linux the identity is the boot id and the kernel's start tick from /proc, and
 process cannot change between the check and the signal. Elsewhere it is `ps -o lstart`, checked just before the signal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

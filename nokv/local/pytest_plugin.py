@@ -3,7 +3,7 @@
 Pytest loads this file in every project that has nokv installed, so it imports nothing until a fixture is used.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks whether a process of a cluster is ready to serve, with one query for each role."""
 
-from __future__ import annotations
-
 import socket
 
 from nokv.admin.core.admin import Admin, NotYet

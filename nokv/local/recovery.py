@@ -8,8 +8,6 @@ If no meta-root has a log any more, this machine rebuilds one from the stores. A
 one, in addition to those that the site lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace

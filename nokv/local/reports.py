@@ -1,7 +1,5 @@
 """The records that describe a local cluster: ordinary dicts, whose keys are the fields of `--json`. Pure."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypedDict, cast
 
 from nokv.admin.maintenance.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict

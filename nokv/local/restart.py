@@ -3,8 +3,6 @@
 Etcd members and the dashboard are not restarted.
 """
 
-from __future__ import annotations
-
 from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.reports import UpgradeStatus
 from nokv.admin.maintenance.upgrade import prepare_restart, upgrade_status, wait_healthy

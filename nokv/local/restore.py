@@ -4,8 +4,6 @@ The backup is restored into the site's folder `source`, and then promoted like a
 out once it is done.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from pathlib import Path

@@ -14,8 +14,6 @@ a removed id again, so a former machine stays in the list. site.json is written 
 what is missing or outdated, so a repeated call continues. docs/internals/formats/site.md describes the files.
 """
 
-from __future__ import annotations
-
 import datetime
 import fcntl
 import ipaddress

@@ -4,8 +4,6 @@ The folder of a `LocalCluster` describes either a whole cluster on this machine 
 part of a cluster on several machines. Such a cluster is a *site* if `nokv cluster init` has prepared its folders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -10,8 +10,6 @@ A command holds the cluster's lock from its request until the file is gone. In t
 cluster.json on the command's behalf, so it must never wait for that lock.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -10,8 +10,6 @@ the cluster's lock to start or stop a process.
 `Supervisor` gives up on a process that keeps dying, because its operation has to end. `MachineSupervisor` never does.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Finds the installed systemd unit of a machine's folder, and writes words as a unit file needs them."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -12,8 +12,6 @@ for "coordinator". Its "standbys" are the addresses of further coordinators, whi
 field is an error.
 """
 
-from __future__ import annotations
-
 import base64
 import difflib
 import itertools

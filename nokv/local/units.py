@@ -5,8 +5,6 @@ read, which `nokv cluster up` keeps current. The folder's user can edit that cop
 *folder* is the directory `node-N` that `nokv cluster init` makes for machine N.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

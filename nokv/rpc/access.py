@@ -3,8 +3,6 @@
 The check is made once, when a call starts. The messages of a stream do not pass through this module.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterator

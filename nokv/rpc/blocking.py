@@ -1,7 +1,5 @@
 """Opens blocking grpcio channels, for operator commands. Code on an event loop uses `transport.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

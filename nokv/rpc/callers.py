@@ -1,7 +1,5 @@
 """How the client of a control service reaches its servers: one fixed address, or whichever of several is the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -8,8 +8,6 @@ without only as a client. Its role is stored as an organizational unit (`roles.p
 files 0600. The `cryptography` package does the X.509 work.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import os

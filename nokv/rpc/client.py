@@ -1,7 +1,5 @@
 """Helpers for all clients: adding the cluster id to calls (`cluster.py`), and translating failures (`errors.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

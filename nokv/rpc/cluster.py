@@ -5,8 +5,6 @@ The id is created once in the rooted log (`ClusterNamed`). Every call between th
 it comes from a process that has not learned the id yet.
 """
 
-from __future__ import annotations
-
 import re
 
 from nokv.errors import WrongCluster

@@ -5,8 +5,6 @@ refused request is answered with a `RegionErrorKind` (kv.proto) instead. Names, 
 because adjacent releases interoperate. For a few errors, stores use different names from meta-roots and coordinators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple

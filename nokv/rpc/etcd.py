@@ -3,8 +3,6 @@
 NoKV's copy of etcd's messages uses its own protobuf package (proto/nokv/pb/etcd.proto), but the paths use etcd's.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

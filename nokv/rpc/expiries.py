@@ -4,8 +4,6 @@ A certificate is checked only in a handshake, so running programs notice nothing
 record belongs to the process, as those of `latencies.py` do, and is used on its event loop.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

@@ -12,8 +12,6 @@ backups, and into pickles. Any process may replace the file at any time, and the
 every writer repeats what the cluster tells it. docs/internals/formats/site.md describes the file.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

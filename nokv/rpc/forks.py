@@ -4,8 +4,6 @@ Import this module before grpc. On import, grpc decides once whether to install 
 so they are disabled unless the environment asks for them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -10,8 +10,6 @@ process exists. After a crash, the pid may belong to a zombie or to another proc
 without such a certificate removes the entry of its address.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

@@ -1,7 +1,5 @@
 """The latency histograms of this process. They are used only on its server's event loop."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 

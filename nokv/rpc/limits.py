@@ -1,7 +1,5 @@
 """The limits on connections and calls for the servers of one process. Pure: it does no IO."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 __all__ = ["CONNECTIONS_MAX", "RESERVED_CONNECTIONS", "STREAMS_MAX", "Limits"]

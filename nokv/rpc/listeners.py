@@ -1,7 +1,5 @@
 """Opens the listening sockets of every server, so that an address means the same for all of them."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

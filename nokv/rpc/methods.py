@@ -1,7 +1,5 @@
 """Creates a single client method of a service. A generated stub would create all of them, and import grpcio."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass

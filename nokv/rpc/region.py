@@ -3,8 +3,6 @@
 `rpc/regions.py` encodes them. A region covers [start_key, end_key), and an empty key leaves that side unbounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum

@@ -1,7 +1,5 @@
 """Converts regions, peers, stores and epochs to and from protobuf. Invalid input raises UsageError."""
 
-from __future__ import annotations
-
 from nokv.errors import UsageError
 from nokv.pb import meta_pb2
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch, RegionState, Store, StoreState

@@ -1,7 +1,5 @@
 """The four roles, their encoding in a certificate, and the role that each call requires. Pure: it does no IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Creates NoKV's gRPC servers, which check each caller's cluster id (`cluster.py`) and role (`access.py`)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from nokv.errors import InvariantError, WrongCluster

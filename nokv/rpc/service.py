@@ -1,7 +1,5 @@
 """What the gRPC services of all NoKV servers have in common: health, reflection, and the reporting of errors."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Runs the rare blocking steps of making a connection, such as resolving a name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

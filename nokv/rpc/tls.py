@@ -9,8 +9,6 @@ restart. While they are inconsistent, the last valid set stays in use and a warn
 and does not use gRPC.
 """
 
-from __future__ import annotations
-
 import binascii
 import calendar
 import codecs

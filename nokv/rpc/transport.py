@@ -5,8 +5,6 @@ text, which is meant for loopback or a network that the operator has declared tr
 a certificate from the CA, and each new connection uses the current files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

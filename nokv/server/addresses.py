@@ -1,7 +1,5 @@
 """Validates a server's listen address, and chooses the address that it advertises."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import itertools

@@ -4,8 +4,6 @@ Pure: it does no IO. A name that ends with `*` stands for a family of names. The
 `/debug/vars`, and `counter_name` gives the name under which a counter is exported.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 __all__ = ["COUNTER", "GAUGE", "HISTOGRAM", "SECTIONS", "counter_name", "describe", "pages"]

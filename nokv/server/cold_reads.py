@@ -5,8 +5,6 @@ data, which brings it into memory, and the loop then tries again. Meanwhile it s
 heartbeats. nokv/_ext/sst/residency.pyx explains how the engine knows what is in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 the file that `--config-file` names. A key above the first table applies to every server that has the option.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import tomllib

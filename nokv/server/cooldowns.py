@@ -5,8 +5,6 @@ because the GIL was released within the switch interval. A read from the disk ca
 The engine's own handoff (gilhandoff.pyx) does not help here, because only writes yield, and only to the engine's tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 __all__ = ["Cooldowns"]

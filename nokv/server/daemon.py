@@ -1,7 +1,5 @@
 """Runs a server as a process: reports readiness, serves metrics and probes, and stops cleanly on a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

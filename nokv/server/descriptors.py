@@ -1,7 +1,5 @@
 """Raises a server's limit on open files, and keeps clients from using the descriptors that its engine needs."""
 
-from __future__ import annotations
-
 import logging
 import resource
 

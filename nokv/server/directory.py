@@ -1,7 +1,5 @@
 """Creates the data directory of a new server, and protects it from the other users of its machine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

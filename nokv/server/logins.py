@@ -1,7 +1,5 @@
 """Logs refused logins at a limited rate, so that a client which keeps trying cannot fill the disk."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

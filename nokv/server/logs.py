@@ -1,7 +1,5 @@
 """Logging for server processes. structlog renders the standard records, as JSON unless stderr is a terminal."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

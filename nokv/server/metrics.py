@@ -5,8 +5,6 @@ synchronization (`daemon.py` runs it on the event loop). Each number becomes a m
 typed by `catalog.py`. Strings appear only in `/debug/vars`. A failed scrape returns status 500 and is counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """The options that all servers share, and the checks and preparations before a server starts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ and is not affected.
 Only the processes of a local cluster install this. Outside a partition it adds no call to the path of a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -8,8 +8,6 @@ A frozen file system blocks the loop in a write to the mapped log instead, where
 run. A compiled watchdog then starts a process, which tries the same write (`report_while_disk_hangs`).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Reports the process's state to systemd (sd_notify(3)). It does nothing unless NOTIFY_SOCKET is set."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """The metrics that every server has: version, process, disk, certificate, connections and latencies."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A clock that advances only when the test tells it to."""
 
-from __future__ import annotations
-
 import bisect
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An executor without threads, which runs background steps immediately or when the test tells it to."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 It implements `nokv.env.ports.Files`, and is thread-safe.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -15,8 +15,6 @@ It implements `nokv.env.ports.Files`, and tests/unit/testing/test_files.py runs 
 `open_log` returns, and so are the names that `makedirs` creates. One lock makes the whole disk thread-safe.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -10,8 +10,6 @@ keeps the search short. A put with an unknown outcome is ignored if no read saw 
 before the first such read returned. No read may see a refused put.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -7,8 +7,6 @@ A page cache writes a sector as it was at some instant, so the writes to a secto
 Sectors reach the disk in any order. A rename is atomic.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

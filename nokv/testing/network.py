@@ -6,8 +6,6 @@ passes through the real codec, so one that cannot be encoded fails here too, and
 and calls give the same deliveries, which `trace_hash` can verify.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -6,8 +6,6 @@ The pages are copied into build/docs/pages in the layout of the repository, so t
 site and in a checkout. The reference pages are generated there, and are not kept in the repository.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

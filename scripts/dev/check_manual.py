@@ -4,8 +4,6 @@ The blocks of one page continue each other, so each page becomes one module, in 
 the pages in `SEPARATE`, each block is a program of its own.
 """
 
-from __future__ import annotations
-
 import doctest
 import json
 import re

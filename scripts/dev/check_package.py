@@ -7,8 +7,6 @@ Starting from a clean clone of the last commit, this builds a source distributio
 installs from the clone's git address. It needs the package `build`. If a step is skipped or fails, the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

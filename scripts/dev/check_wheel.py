@@ -6,8 +6,6 @@ The wheel is installed without extras into a new environment outside the checkou
 folder that holds only `test-sources`, so the tests cannot import the package from the checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

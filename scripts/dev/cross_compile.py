@@ -6,8 +6,6 @@ This needs the package `ziglang`, and the C files that `make build` generates. I
 headers, but the Python headers of this machine. Nothing is linked or run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

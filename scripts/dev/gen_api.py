@@ -9,8 +9,6 @@ views, and from the wrapped implementation for the other forms, because implemen
 If a new method mentions a new type, ruff reports the import that the module needs.
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 import functools

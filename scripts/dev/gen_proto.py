@@ -8,8 +8,6 @@ process-wide descriptor pool cannot collide with another package's `meta.proto`.
 symbolic link in nokv/pb, which puts them into the wheel.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -6,8 +6,6 @@
 To update a dependency, install the new version into .venv, run the tests, run this script, and commit the changes.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -10,8 +10,6 @@ child replaces the code of one function in memory, and runs the tests that execu
 No file is changed. Tests that start servers do not see a mutant, so the result is a lower bound for the gate.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import builtins

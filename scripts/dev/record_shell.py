@@ -4,8 +4,6 @@ python -m scripts.dev.record_shell            print the session
 python -m scripts.dev.record_shell --write    and put it into the page
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """The session of docs/guide/shell.md on the cluster of examples/shop. `record_shell.py` puts it into the page."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

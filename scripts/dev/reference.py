@@ -4,14 +4,13 @@ The API is read from the imported objects, because many methods are compiled and
 The examples are in `api_examples.txt`.
 """
 
-from __future__ import annotations
-
 import ast
 import doctest
 import functools
 import inspect
 import pkgutil
 import re
+from annotationlib import Format
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -320,7 +319,7 @@ def _unpacked(parameter: inspect.Parameter) -> list[inspect.Parameter]:
 def _signature(entry: Entry) -> str:
     name = entry.member if entry.owner else entry.name
     try:
-        signature = _with_stub_types(inspect.signature(entry.value), entry)
+        signature = _with_stub_types(inspect.signature(entry.value, annotation_format=Format.STRING), entry)
     except ValueError:  # compiled without a signature
         return f"```python\n{name}(...)\n```"
     parameters = [

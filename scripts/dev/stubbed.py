@@ -1,7 +1,5 @@
 """Print the compiled modules that have a stub beside them, for `mypy.stubtest` to check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]

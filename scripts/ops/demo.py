@@ -1,7 +1,5 @@
 """Run the end-to-end demo on real input, for `make demo`. See nokv/local/promote/demo.py, and `--help` for options."""
 
-from __future__ import annotations
-
 import sys
 
 from nokv.cli.demo import main

@@ -4,8 +4,6 @@ The child has the terminal and receives its signals as if the user had started i
 after Ctrl-C. It passes its error back to the session through a temporary file.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster as the shell's target, named by its coordinators or by the directory of a local cluster."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Any
 

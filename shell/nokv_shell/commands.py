@@ -3,8 +3,6 @@
 A `nokv` command that is not listed here works too. It runs in a child process, and needs `\\writemode on`.
 """
 
-from __future__ import annotations
-
 import click
 
 from nokv.cli.main import cli

@@ -4,8 +4,6 @@
 one such as `("ada", 450)` or `int(450)`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from itertools import islice

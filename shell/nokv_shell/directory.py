@@ -3,8 +3,6 @@
 Its lock keeps programs from opening it. So it is opened for writing only by a line that writes, and closed again
 as soon as the session waits for its user."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -6,8 +6,6 @@
 case-insensitive. A token of the kind "onward" is the redirection, and a *typed key* is one such as `("ada", 450)`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import pairwise

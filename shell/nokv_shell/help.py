@@ -1,7 +1,5 @@
 """The shell's `help`: the list of commands, and the help of one without the options that the shell fills in."""
 
-from __future__ import annotations
-
 import re
 
 import click

@@ -1,7 +1,5 @@
 """A Pygments lexer for the shell's language. It splits words exactly as the shell does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, ClassVar
 

@@ -3,8 +3,6 @@
 prompt-toolkit's own ThreadedCompleter would hold up the Enter key until a slow target has answered.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

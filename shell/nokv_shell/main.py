@@ -1,7 +1,5 @@
 """The entry point of `nokv-shell`. It checks that the shell's dependencies are installed before it imports them."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

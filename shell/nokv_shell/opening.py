@@ -1,7 +1,5 @@
 """Chooses the kind of target from its name."""
 
-from __future__ import annotations
-
 import os
 
 from nokv.cli.connections import is_connection_name

@@ -1,7 +1,5 @@
 """Runs the shell: with a prompt on a terminal, and otherwise from -c, -f or standard input."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

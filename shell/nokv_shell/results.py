@@ -1,7 +1,5 @@
 """The shell's side of `nokv.cli.host`: it supplies the open database, and prints values as they would be typed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

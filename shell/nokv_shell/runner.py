@@ -7,8 +7,6 @@ Until then it may keep running on its thread. Its output must not appear in that
 is redirected per thread.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import sys

@@ -1,7 +1,5 @@
 """Runs commands from a file, a pipe or `-c`, and prints errors."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import select

@@ -15,8 +15,6 @@ further writes and its commit, so that a script never commits only a part of it.
 and decides.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 Sinks take text. Bytes that are not valid UTF-8 are represented as surrogate escapes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The interface between a session and its target, and the rules for which options name a target."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from nokv.cli.locations import resolve_target

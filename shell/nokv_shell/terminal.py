@@ -1,7 +1,5 @@
 """The interactive prompt, on prompt-toolkit: history, completion while typing, highlighting, a toolbar."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`\\why`: explains the last error, checks the target's current state, and suggests what to do next."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

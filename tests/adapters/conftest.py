@@ -1,7 +1,5 @@
 """The adapters' tests need requirements/adapters.txt, so only `.ci/run adapters` runs them."""
 
-from __future__ import annotations
-
 import pytest
 
 import nokv

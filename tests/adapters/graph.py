@@ -3,8 +3,6 @@
 After each step it prints the step's number and waits for a line, so that a test can kill it at a known place.
 """
 
-from __future__ import annotations
-
 import operator
 import sys
 from typing import Annotated, TypedDict

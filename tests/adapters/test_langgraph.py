@@ -1,7 +1,5 @@
 """LangGraph's own conformance suite, which comes from its package, and real graphs on each kind of store."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

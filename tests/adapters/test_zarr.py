@@ -1,7 +1,5 @@
 """zarr's own tests of stores, which come from its package, and arrays on each kind of store."""
 
-from __future__ import annotations
-
 import pickle
 
 import numpy

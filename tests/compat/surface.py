@@ -3,8 +3,6 @@
 `python -m tests.compat.surface` prints those that the manual documents, which a release keeps as its surface.json.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

@@ -4,8 +4,6 @@ tests/data/released/COMMIT holds small directories that the release of that comm
 read from each (expected.json).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 expected.json holds a fingerprint of the answers that the release itself gave to the same requests.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

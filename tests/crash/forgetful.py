@@ -1,7 +1,5 @@
 """A disk with a page cache that behaves like a kernel's: pages whose write-back failed are marked clean."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

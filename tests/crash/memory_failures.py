@@ -8,8 +8,6 @@ MemoryError or a typed error. Afterwards the database must work as before or be 
 every acknowledged write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import faulthandler

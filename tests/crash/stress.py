@@ -10,8 +10,6 @@ Each thread also compares what it reads with its expected state. On a mismatch, 
 with code 3. After a refused write it checks its reads once more, prints `refused` and exits with code 4.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import os

@@ -5,8 +5,6 @@ known may raise another typed error. Wrong data, a hang or a crash is never allo
 last record on, may be lost silently, because that is indistinguishable from a write that a power loss cut short.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import zlib

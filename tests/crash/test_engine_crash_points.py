@@ -5,8 +5,6 @@ any crash, the next open must find one of these states. It must include every op
 durable, and batches must be atomic.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Every acknowledged write must survive, batches must be atomic, and nothing else may appear.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

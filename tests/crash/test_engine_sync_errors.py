@@ -5,8 +5,6 @@ must therefore not retry the sync or acknowledge any later write, while reads co
 the workload passed through, including everything that was acknowledged as durable.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 

@@ -5,8 +5,6 @@ The guarantees are the same as after any other kill (test_engine_sigkill.py). A 
 be harmless.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

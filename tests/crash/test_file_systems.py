@@ -4,8 +4,6 @@ In each case the process must survive, a write that cannot be stored must raise 
 Every acknowledged write must be present afterwards, and writes must resume once the disk has recovered.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

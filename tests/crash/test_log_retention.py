@@ -5,8 +5,6 @@ needs, and then frees the log. After every crash the log must open, continue fro
 everything that was synced.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The next open sees such data, so a later power loss must not lose it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import nokv

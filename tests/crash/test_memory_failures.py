@@ -1,7 +1,5 @@
 """Fails each allocation in turn, both in our C code and in the interpreter. See memory_failures.py."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Kills a writer that orders keys by a comparator. Batches must be atomic and in order, and writes must resume."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A store replaces or clears a region's ranges by whole tables. A crash at any file operation leaves no mixture."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

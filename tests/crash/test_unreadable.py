@@ -4,8 +4,6 @@ A truncated file behaves like one with bad sectors, because touching a missing p
 need neither root nor a failing disk.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

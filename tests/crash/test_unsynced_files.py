@@ -1,7 +1,5 @@
 """Power loss after files were copied in without a sync. Everything that was acknowledged must survive."""
 
-from __future__ import annotations
-
 import pytest
 
 import nokv

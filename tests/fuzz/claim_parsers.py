@@ -1,7 +1,5 @@
 """Fuzz targets for the claims of transactions with priority: a store's message, and a shared directory's table."""
 
-from __future__ import annotations
-
 from nokv._ext.base.crc32c import crc32c
 from nokv.cluster.mvcc.claims import ClaimKind, ClaimMessage, decode_claim, encode_claim
 from nokv.engine.shared.claims import Claim, decode_claims, encode_claims

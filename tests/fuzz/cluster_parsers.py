@@ -1,7 +1,5 @@
 """Fuzz targets for commands, versions, the Raft log, snapshots and local metadata. See also engine_parsers.py."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

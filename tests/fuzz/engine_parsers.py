@@ -4,8 +4,6 @@ Each target has a corpus of valid encodings from our own writers, a parser and, 
 compare it with. Most damaged inputs get corrected checksums, so that the damage reaches the code behind the check.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

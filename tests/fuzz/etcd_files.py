@@ -1,7 +1,5 @@
 """Fuzz targets for the external input of `nokv etcd`: snapshot files, and the JSON of its gateway."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fuzz targets for an etcd member: log entries, the answers of other members, and transactions of clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message import DecodeError

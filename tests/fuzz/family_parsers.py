@@ -1,7 +1,5 @@
 """Fuzz targets for the catalog of families, range records, and a store's list of promoted families."""
 
-from __future__ import annotations
-
 from nokv.cluster.keyspace import Catalog, decode_catalog, encode_catalog
 from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, decode_range, encode_range
 from nokv.cluster.raftstore.data.views import decode_promoted, promoted_record

@@ -9,8 +9,6 @@ case is printed with the command that replays it.
 With `--fork-server` it imports all parsers once, and forks a process for each request on its standard input.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import faulthandler

@@ -3,8 +3,6 @@
 An input must either end the connection or be parsed the same way whether it arrives whole or in pieces.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import hpack

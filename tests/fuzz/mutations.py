@@ -1,7 +1,5 @@
 """Damages valid encodings. A case depends only on the seed and its number, so one command replays it."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """A small parser into which bugs can be planted, to prove that the fuzzer finds each kind."""
 
-from __future__ import annotations
-
 import ctypes
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """RDB files for the fuzzer: one from our writer, and one with the packed encodings, including pre-6.2 ones."""
 
-from __future__ import annotations
-
 import io
 import struct
 from typing import Any

@@ -1,7 +1,5 @@
 """Fuzz targets of the Redis gateway: requests, and the heads of keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from nokv._ext.redis.heads import Entry, Space, decode_head, encode_head

@@ -3,8 +3,6 @@
 Each returns the same result as its compiled counterpart, or raises Refused.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any

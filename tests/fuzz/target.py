@@ -1,7 +1,5 @@
 """The definition of a fuzz target, and the memory that holds its input."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import resource

@@ -3,8 +3,6 @@
 A parser must not crash, hang, use too much memory, or disagree with its reference.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

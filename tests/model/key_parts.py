@@ -3,8 +3,6 @@
 Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta

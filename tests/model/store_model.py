@@ -3,8 +3,6 @@
 The same rules run on a directory (test_engine_model.py) and on a cluster (tests/e2e/applications/test_unchanged.py).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

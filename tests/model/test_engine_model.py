@@ -1,7 +1,5 @@
 """The rules of store_model.py on a directory, with exports and crashes, under random options and knobs."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -5,8 +5,6 @@ A step is one write, one move of an open reader, or one fresh read. For a long r
     python tests/model/test_interleaved.py STEPS [FIRST_SEED]
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

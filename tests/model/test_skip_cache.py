@@ -5,8 +5,6 @@ the database is polled as a worker would poll it: from both ends and from the mi
 contains its seed.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -6,8 +6,6 @@ a thread that reads twice must never see a writer go backwards. Transactions inc
 lost. Meanwhile, tables are flushed, compacted and copied.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Checks of the manual: links resolve, format pages are indexed, and the tests and sources that it names exist."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Every command that a message of the product suggests is accepted by that command's own parser."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Start-up cost, checked by which modules are loaded instead of by timing."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

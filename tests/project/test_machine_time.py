@@ -1,7 +1,5 @@
 """Tests of `MachineTime`, the clock with which tests of real processes measure their time limits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

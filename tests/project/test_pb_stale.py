@@ -1,7 +1,5 @@
 """Checks that nokv/pb matches what scripts/dev/gen_proto.py generates from proto/."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import metadata

@@ -1,7 +1,5 @@
 """Imports from inside a clone, where the source folder shadows the installed package."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ python -m tests.sim SYSTEM --mutants [--seeds 0:500]
 python -m tests.sim lease [--states 200000]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -11,8 +11,6 @@ write makes a state with a number of its own, so a restored directory shows whic
 - Once the faults have ended, every follower stores its last state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

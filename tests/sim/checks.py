@@ -1,7 +1,5 @@
 """The safety invariants of a Raft group, checked against its whole history."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from nokv.cluster.raft import ConfState, Entry, NodeRole, RawNode

@@ -5,8 +5,6 @@ nothing from a put and only the value from a read. Its history is checked withou
 cannot excuse a wrong history.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

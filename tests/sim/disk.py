@@ -7,8 +7,6 @@ The faults are power loss in every mode of CrashFiles, a crash at any operation 
 syncs, syncs that falsely report success, and corrupted bytes. A node whose storage raises Corruption does not start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@
 The end of a lease is read from the members themselves, because a client would hear of it too late during a fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

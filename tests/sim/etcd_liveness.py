@@ -8,8 +8,6 @@ call within SERVED_S. The exception is a member that is cut off from a leader th
 unavailable, as in etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

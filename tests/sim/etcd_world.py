@@ -5,8 +5,6 @@ Each seed gives one schedule. Every run checks the history of the keys, the watc
     python -m tests.sim.etcd_world FIRST_SEED COUNT
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """The nemesis of the Raft simulator, which decides what fails, when, and on which node."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from functools import partial

@@ -25,8 +25,6 @@ times are compared relative to the present. These guarantees are checked after e
 `python -m tests.sim lease` prints all results.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

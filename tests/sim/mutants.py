@@ -4,8 +4,6 @@ A mutant is a part of the state machine with one rule broken, a driver that brea
 that omits a step. Most are bugs that real systems have had.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from nokv.cluster.raft import ConfState, Entry, Message, MessageType, NodeRole, RaftSnapshot, RawNode, Ready

@@ -1,7 +1,5 @@
 """The options that a seed selects before a run: which faults occur, and how often (swarm testing)."""
 
-from __future__ import annotations
-
 import random
 
 from tests.sim.values import Bugs

@@ -1,7 +1,5 @@
 """The permanent faults of the liveness modes, which strike the processes outside a healthy core."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

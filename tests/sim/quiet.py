@@ -6,8 +6,6 @@ host never wakes a quiet leader that has lost contact, because safety must not d
 become quiet, and must elect a new leader when its quiet leader dies.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

@@ -17,8 +17,6 @@ At the end, the clients' histories must be linearizable. Then all faults end, an
 converge within 20 election timeouts.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import traceback

@@ -1,7 +1,5 @@
 """Runs single seeds in the simulator's process pool, whose workers cannot import names from `__main__`."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

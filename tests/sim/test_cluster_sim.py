@@ -1,7 +1,5 @@
 """Whole clusters under faults in virtual time, and planted bugs that must be found. The seed is in every failure."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from dataclasses import replace

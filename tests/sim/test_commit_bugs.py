@@ -3,8 +3,6 @@
 Each script fails only with its planted bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

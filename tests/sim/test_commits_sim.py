@@ -1,7 +1,5 @@
 """Counters, queues and large transactions in whole clusters, and planted bugs that must be found."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

@@ -1,7 +1,5 @@
 """The control plane under faults in virtual time, and planted bugs that must be found. Each failure names its seed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import rest_at_night

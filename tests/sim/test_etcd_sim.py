@@ -1,7 +1,5 @@
 """etcd members in the simulator: random faults, planted bugs, and what operators do to a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

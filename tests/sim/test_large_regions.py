@@ -1,7 +1,5 @@
 """Regions are large while they serve, and small while they are copied. Whole clusters run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

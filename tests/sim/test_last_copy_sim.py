@@ -1,7 +1,5 @@
 """All stores but one are lost in the middle of a procedure that deletes replicas. The seed is in every failure."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Every interleaving of two and three coordinators up to a bound, and what each part of the protocol is for."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

@@ -1,7 +1,5 @@
 """Every write happens once or not at all, also for clients that are away for minutes. See cluster/ledger.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

@@ -1,7 +1,5 @@
 """Losses at each stage of a move in simulated clusters, and planted bugs that must be found."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.coordinator.scheduler import Scheduler

@@ -1,7 +1,5 @@
 """Long, partial and routine failures in virtual time: the liveness modes, and one scenario for each known kind."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The transactions of gRPC clients stay whole through long outages. See cluster/percolator.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

@@ -1,7 +1,5 @@
 """Long calls of `run` and small writers all get their turn. See cluster/progress.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

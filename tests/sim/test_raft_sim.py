@@ -1,7 +1,5 @@
 """Simulated groups under faults, and the planted bugs that must be found. The seed is in every failure."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.raft import ConfState, HardState, Message, RaftSnapshot, SnapshotMetadata

@@ -1,7 +1,5 @@
 """Families and range deletes in whole clusters under faults, and planted bugs that must be found."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import sampled

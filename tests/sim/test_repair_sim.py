@@ -1,7 +1,5 @@
 """The repair commands in simulated clusters, and planted bugs that must be found. The seed is in every failure."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The operator's procedures on simulated sites, and planted bugs that must be found."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Stores with the default options whose disks are slow or hang, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable

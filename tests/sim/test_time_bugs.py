@@ -1,7 +1,5 @@
 """Planted bugs with a narrow window. A script creates the window, and the simulator's checks must detect the bug."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Transactions with clients that die, regions that split, and a network that loses and duplicates messages."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

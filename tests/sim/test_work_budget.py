@@ -1,7 +1,5 @@
 """No step on a store's event loop grows with the stored data. The simulator counts the rows of each step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -7,8 +7,6 @@ die midway, regions split and discard old versions, and responses are lost. Ever
 increment may be lost or counted twice, and a transaction that begins after a write has returned must see it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

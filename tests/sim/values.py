@@ -1,7 +1,5 @@
 """The data types of the Raft simulator: a node, its state machine, planted bugs and the report of a run."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Addresses for servers that start later, or that stop and start again."""
 
-from __future__ import annotations
-
 from nokv.local.cluster import free_ports
 
 

@@ -1,7 +1,5 @@
 """Lets blocking tests call the servers and run procedures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Lets the function of a `run` cause a conflict. A write of its own would be taken for a mistake, and end the call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

@@ -6,8 +6,6 @@ history is linearizable if every response matches the dict at its revision and t
 time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from bisect import bisect_left

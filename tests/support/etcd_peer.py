@@ -1,7 +1,5 @@
 """A real etcd on loopback for comparison tests, which are skipped if etcd is not installed."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

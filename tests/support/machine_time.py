@@ -7,8 +7,6 @@ product is not blamed for time in which it could not run.
     with MachineTime() as time: time.now(); time.stood_still_s
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A Raft log in memory, on which tests run the state machine without a WAL."""
 
-from __future__ import annotations
-
 from nokv.cluster.raft.errors import Compacted, LogUnavailable, StorageError
 from nokv.cluster.raft.storage import limit_size
 from nokv.cluster.raft.types import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata

@@ -4,8 +4,6 @@ Each one is built once from git history, into `build/releases`. `python -m tests
 previous release. If NOKV_RELEASES names a folder with one virtual environment for each version, nothing is built.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

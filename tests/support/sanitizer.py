@@ -1,7 +1,5 @@
 """Adjustments for tests that run under the sanitizers (make test-asan)."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

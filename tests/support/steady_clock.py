@@ -5,8 +5,6 @@ does not expire because of a slow sync, a garbage collection or a busy machine. 
 its coroutine tests by importing both fixtures. It is not for code that compares the loop's time with another clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs a program on a real pseudo-terminal and emulates the screen that a user would see."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import os

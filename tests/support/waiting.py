@@ -1,7 +1,5 @@
 """Polling for a condition that another thread or process makes true without any notification."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

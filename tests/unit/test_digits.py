@@ -1,7 +1,5 @@
 """Characters such as "²" are digits for `str.isdigit`, but `int` cannot parse them."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cli.commands.cluster import root_member

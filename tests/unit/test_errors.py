@@ -1,7 +1,5 @@
 """Every NoKV error can carry a hint about what to do next, and can be passed to another process."""
 
-from __future__ import annotations
-
 import pickle
 import traceback
 

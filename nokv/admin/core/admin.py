@@ -9,8 +9,6 @@ any point, and the simulator has to run it in virtual time. Two rules follow:
 The controllers of Kubernetes reconcile a goal with the observed state in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

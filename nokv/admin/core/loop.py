@@ -4,8 +4,6 @@
 notes that a procedure adds to the interrupt, and it fails inside a running event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The network and the clock of an `Admin`. All methods are called on its event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The state of a cluster as one coordinator reports it. Procedures derive their next step from it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from nokv.cluster.coordinator.view import Route

@@ -4,8 +4,6 @@ Calls use the futures of grpcio's blocking channels. Unlike `grpc.aio`, those ar
 on several threads of one process do not disturb each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ A promoted value expires by each store's own clock. If the digests differ, the r
 checksums with one cut-off time.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from contextlib import suppress

@@ -6,8 +6,6 @@ and its replicas would differ from the others without any error. So every meta-r
 answer, unless an operator says that it is lost. If such a member starts again with its old release, it is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv.admin.maintenance.facts import Facts

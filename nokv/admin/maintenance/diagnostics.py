@@ -4,8 +4,6 @@ Each process keeps only its own records, so all are asked concurrently and their
 gives no answer is named under "missing", and does not hide the answers of the others. Keys are raw keys.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping

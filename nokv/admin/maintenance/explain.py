@@ -1,7 +1,5 @@
 """Traces one get through a cluster, from the route lookup to the data block, and times each step."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from nokv.admin.core.admin import Admin, NotYet

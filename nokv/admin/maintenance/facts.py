@@ -9,8 +9,6 @@ answers are no snapshot. Where they do not fit together, `gather` asks again bef
 look like a failure.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@ store that has merely timed out, or that still sends heartbeats, is not called l
 stores cannot be undone.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

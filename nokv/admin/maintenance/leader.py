@@ -1,7 +1,5 @@
 """Finds the store that leads a region, and runs requests against it with retries."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 from nokv.admin.core.admin import Admin

@@ -3,8 +3,6 @@
 A call that fails is no evidence against a store, because the fault may be in the operator's network or certificate.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 `recovery.py` decides which regions need a recovery, and changes the rooted log and the store's directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

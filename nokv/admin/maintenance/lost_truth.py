@@ -4,8 +4,6 @@ The procedure describes what it would keep and lose, has that confirmed, and rew
 (`nokv/cluster/metaroot/recovery.py`). If no such directory is left, it asks the stores what they know.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

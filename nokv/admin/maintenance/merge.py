@@ -1,7 +1,5 @@
 """`nokv region merge`, which merges two adjacent regions and waits until the coordinators know the result."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nokv.admin.core.admin import Admin, NotYet

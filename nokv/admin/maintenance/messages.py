@@ -1,7 +1,5 @@
 """Converts protobuf messages to dicts and lists, for display."""
 
-from __future__ import annotations
-
 from typing import Any
 
 __all__ = ["message_values"]

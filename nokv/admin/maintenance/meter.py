@@ -1,7 +1,5 @@
 """Measures how much of a copy has arrived at its targets, so that a command waits for as long as it advances."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ coordinator takes the same steps, so it finishes the move even without the comma
 The leader divides a large region for the copy. Its parts inherit the move, and the command merges them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Set
 from dataclasses import replace
 from itertools import dropwhile, takewhile

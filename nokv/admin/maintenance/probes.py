@@ -4,8 +4,6 @@ The timestamp comes from the address that the lease holder advertises. Not every
 all idle regions. Regions with the same leader and the same stores use the same links, so one stands for all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

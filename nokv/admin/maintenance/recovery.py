@@ -13,8 +13,6 @@ interrupted in between, the same command completes it.
 Besides replicas, a directory may have outdated ranges: data that the store has kept, but no longer serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

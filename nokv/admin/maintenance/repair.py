@@ -5,8 +5,6 @@ The rooted log records that a store leaves, and the coordinator that holds the l
 permanent.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

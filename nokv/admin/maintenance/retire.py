@@ -1,7 +1,5 @@
 """Removes a store from the cluster: first it is drained of its replicas, and then it is retired permanently."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Lists, adds, replaces and removes the members of the meta-root, of which there are 1, 3 or 5."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import cast

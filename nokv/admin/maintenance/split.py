@@ -1,7 +1,5 @@
 """`nokv region split`, which splits a region in two and waits until the coordinators know the result."""
 
-from __future__ import annotations
-
 from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.maintenance.health import region_json
 from nokv.admin.maintenance.leader import leader_status, route_of, with_leader

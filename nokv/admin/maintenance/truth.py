@@ -3,8 +3,6 @@
 The *truth* is the cluster's metadata as the meta-roots keep it: a log of events, and the state to which they lead.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """Describes a move that a region has not finished, from what one store knows of it. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from nokv.admin.maintenance.reports import MoveRow

@@ -3,8 +3,6 @@
 `conversion.py` explains what a conversion waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Collects the stores' estimates of keys and bytes by prefix, for `nokv du`. One replica answers for each region."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 "problems" lists what is wrong in sentences. The views of the meta-root are in `truth.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, cast
 

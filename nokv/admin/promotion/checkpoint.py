@@ -12,8 +12,6 @@ A *promotion* turns a standalone directory into the first store of a cluster, an
 consists of the later commands that change the members of the region.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict, dataclass, fields

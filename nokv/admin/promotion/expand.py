@@ -22,8 +22,6 @@ An interrupted snapshot starts again from its beginning. A large directory is th
 (parts.py). Each part is an ordinary region that takes the same three steps, so an interruption repeats only one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

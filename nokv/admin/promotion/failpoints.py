@@ -5,8 +5,6 @@ milestones and stages of `checkpoint.py`. With the prefix `before-`, the failure
 `nokv migrate run` has one at its end too.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Moves a family's data to a family with another name, because a store needs some names for itself."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -11,8 +11,6 @@ The *seed* is the first replica of the first region. Its *snapshot* is a folder 
 *milestone* is the name under which MIGRATION.json records a finished step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from shlex import quote

@@ -6,8 +6,6 @@ directory lock is taken in shared mode, which keeps writers out and fails if one
 be used from any thread.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

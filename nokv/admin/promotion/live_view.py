@@ -4,8 +4,6 @@ A *rollout* is the operator's last command that changes the members of a region,
 come (checkpoint.py).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ It consists of hard links, so it is made at once, and is read only when the appl
 its cluster, the original stays until the user deletes the directory, because that cluster may have been only a trial.
 """
 
-from __future__ import annotations
-
 import stat
 from contextlib import suppress
 

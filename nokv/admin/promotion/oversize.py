@@ -4,8 +4,6 @@ Records that a cluster can still read cause a warning. Those that it cannot read
 pass over the data while the application is down. It reads keys and sizes, never a large value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ A *target* is a store that is to get a replica, and the *sources* are the other 
 directory is a standalone one that has become the first store of a cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

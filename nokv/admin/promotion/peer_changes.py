@@ -3,8 +3,6 @@
 Both check the request, record it, make the leader take the step, and wait until the leader and the peer's store agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 

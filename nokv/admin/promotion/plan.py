@@ -14,8 +14,6 @@ Each kind of blocker has a name, so that a program can act on it:
 A *promotion* turns a standalone directory into the first store of a cluster. A *blocker* is a reason that forbids it.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, field

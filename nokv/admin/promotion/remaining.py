@@ -3,8 +3,6 @@
 A large directory that is promoted to a cluster is split into several regions, while a command changes only one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

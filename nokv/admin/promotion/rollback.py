@@ -7,8 +7,6 @@ The directory stays locked throughout. Nothing can write while the mode is `prep
 without checking again. The original data files are never touched. An interrupted `init` is undone in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from shlex import quote

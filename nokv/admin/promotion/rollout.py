@@ -4,8 +4,6 @@ All three write the checkpoint before the call that changes something, may repea
 when the leader and the target agree.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ one that disappears or changes during an interrupted promotion is noticed. A sto
 because the links would keep the disk space of tables that compaction has replaced.
 """
 
-from __future__ import annotations
-
 import json
 import stat
 from dataclasses import asdict, dataclass

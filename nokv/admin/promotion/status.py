@@ -4,8 +4,6 @@ The mode file decides the mode, and the checkpoint adds the progress of a promot
 lock, so both commands work while the store runs.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from shlex import quote
 from typing import TYPE_CHECKING, cast

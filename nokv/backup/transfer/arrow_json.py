@@ -6,8 +6,6 @@ A *typed view* is the result of `db.typed`, which converts keys and values to Py
 scalar columns in which Parquet stores a possibly nested column.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -4,8 +4,6 @@ It offers only what `nokv.api` does not, and all other code reads and writes thr
 it for a directory, and `cluster.py` for a cluster, etcd and TiKV.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self

@@ -6,8 +6,6 @@ text. Text with a formula after a separator is written as `b64:...`. A verbatim 
 for programs other than spreadsheets.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 

@@ -4,8 +4,6 @@ A *family* is a column family. All families share one range of *raw* keys, and a
 ones. A `Hold` keeps the versions of one timestamp from being collected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Iterator, Sequence

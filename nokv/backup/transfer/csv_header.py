@@ -5,8 +5,6 @@ the key instead, and each whole row is stored as a JSON object. Where the header
 suggests the options with which the file can be read. Errors begin with the parameter `name`, the file's name.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

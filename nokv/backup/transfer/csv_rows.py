@@ -1,7 +1,5 @@
 """Reads the rows of a CSV or TSV file. reading.py explains the paths "in bulk" and "by row"."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -5,8 +5,6 @@ is followed. A named pipe, a device or a descriptor (`/dev/stdout`, `/dev/fd/3`,
 directly instead of being replaced.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

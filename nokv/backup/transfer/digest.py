@@ -3,8 +3,6 @@
 See docs/internals/formats/region_digest.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING

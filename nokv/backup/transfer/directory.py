@@ -1,7 +1,5 @@
 """Implements `BulkRows` for a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING

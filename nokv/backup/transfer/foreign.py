@@ -6,8 +6,6 @@ copies of the log and the manifest. The database's lock is held meanwhile, so no
 process has the database open, the error says so.
 """
 
-from __future__ import annotations
-
 import fcntl
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Reads the elements of a file that is one JSON array, without holding the file in memory. Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A row is `{"key": K, "value": V}`, where each is either text or `{"b64": "..."}`
 jsonl` can be read too. Any other JSON value is stored as its JSON text.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -5,8 +5,6 @@ One column without a type gives its text. Any other key has the encoding of `db.
 value=json)`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime

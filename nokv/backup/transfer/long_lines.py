@@ -1,7 +1,5 @@
 """Reads a very long line of an imported file, and refuses one that cannot be stored before it fills the memory."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from typing import TextIO

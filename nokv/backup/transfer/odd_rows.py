@@ -3,8 +3,6 @@
 Such rows are imported like any other, because they may be data. The user only gets a warning.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import deque

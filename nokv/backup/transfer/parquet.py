@@ -10,8 +10,6 @@ Parquet stores a nested column as several *leaves*, one for each scalar in it. A
 leaves say, such as the old timestamp type INT96, so a file keeps both descriptions of each column.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -5,8 +5,6 @@ stored once. `rows_per_read` therefore counts values and looks into dictionaries
 only averages, so `small_slices` measures the decoded batch before each value becomes a much larger Python object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 

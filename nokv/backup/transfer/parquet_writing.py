@@ -1,7 +1,5 @@
 """Writes rows as Parquet, a row group at a time, with pyarrow."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import accumulate

@@ -3,8 +3,6 @@
 Spark, pandas, Polars and DuckDB write such folders: sales/year=2023/part-0.parquet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import math

@@ -6,8 +6,6 @@ declines is read *by row*. That path knows every rule and produces every error, 
 about what it accepts.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import re

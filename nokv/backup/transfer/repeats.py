@@ -5,8 +5,6 @@ keys have the same part, so the parts are searched one at a time at the end, as 
 not fit into the set is divided again.
 """
 
-from __future__ import annotations
-
 import tempfile
 from array import array
 from collections.abc import Iterable, Iterator

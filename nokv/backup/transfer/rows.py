@@ -6,8 +6,6 @@ A value with a time to live has a third field, `expires_at_ms`, the Unix time in
 file is ambiguous, the reader stops with an error that names the line, the text, and the option that resolves it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import TextIO

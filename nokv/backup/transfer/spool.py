@@ -1,7 +1,5 @@
 """Keeps the rows of an import in a temporary file, between checking all of them and storing the first."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 import tempfile

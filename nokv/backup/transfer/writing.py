@@ -1,7 +1,5 @@
 """Writes rows as JSON Lines, a JSON array, CSV or TSV."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from functools import partial

@@ -4,8 +4,6 @@ A lease is a key with a short time to live that a thread renews. It therefore en
 stopped. A caller that stores no result leaves FAILED in its place, and the waiters then compute side by side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ No failure of the cache reaches the caller of a memoized function: the function 
 arguments that the cache cannot tell from others, and for a result that it cannot store.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

@@ -4,8 +4,6 @@ An engine is one of those two databases. A lease is etcd's way to expire keys: a
 when it ends.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """The backend for etcd. Timestamps and unique versions are revisions, and a time to live is a lease."""
 
-from __future__ import annotations
-
 import math
 import os
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Calls the members of an etcd cluster. It chooses the member, logs in, and translates each kind of failure."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

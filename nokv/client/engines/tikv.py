@@ -4,8 +4,6 @@ The package raises plain `Exception` for everything, so errors are told apart by
 transactions is dropped without commit or rollback, so this module ends every transaction that it begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

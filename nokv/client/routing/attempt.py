@@ -1,7 +1,5 @@
 """The parts of one attempt at a call: running its requests concurrently, decoding answers, and reporting failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

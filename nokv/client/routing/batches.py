@@ -8,8 +8,6 @@ blocked by a lock. Reads and writes have separate queues, so that reads do not w
 A call gets one attempt in this way. `calls.pyx` packs a batch into requests, and `Sender` delivers them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from copy import copy

@@ -7,8 +7,6 @@ A hold asks the cluster to keep the versions at a timestamp for a while. The fol
 if `nokv cluster init` has written it. It also lists the coordinators, and the client keeps that list up to date.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -1,7 +1,5 @@
 """The deadlines of a client's calls, and the pauses between their attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import types

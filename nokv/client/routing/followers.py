@@ -2,8 +2,6 @@
 
 If a follower refuses, the caller asks the leader, so the program never sees a follower's error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

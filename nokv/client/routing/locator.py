@@ -1,7 +1,5 @@
 """Finds the region of a key in the route cache, or else asks a coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

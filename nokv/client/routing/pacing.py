@@ -7,8 +7,6 @@ takes none, so transactions that are slow, or that wait for each other, hold nob
 Room is a share of a throttle's window, which is the number of bytes that may be under way to a store (`throttle.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Iterable, Iterator

@@ -5,8 +5,6 @@ unknown (`Indeterminate`). A put looks harmless to repeat, but another client's 
 attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 Only one thread may use a cache, except that any thread may call `find`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

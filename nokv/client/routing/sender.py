@@ -26,8 +26,6 @@ give up early, because its outcome would be unknown, so it waits until the other
 (`succession.py`). A store that is merely behind gets fewer requests (`throttle.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

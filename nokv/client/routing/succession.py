@@ -7,8 +7,6 @@ If only this client cannot reach the store, the other voters elect no leader. Th
 the leaderships of that store. This is called a hand-over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

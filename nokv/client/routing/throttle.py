@@ -9,8 +9,6 @@ One rule holds here, in `pacing.py` and in `batches.py`: only calls to a store t
 The evidence is a wait that the store reports, or a time on the `WaitClock`, which leaves out the program's own time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The stream reports no failure of its own. Its requests are then repeated as call
 belongs to one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -1,7 +1,5 @@
 """Lets the leader of a counter's region add to it in one step (nokv/cluster/mvcc/addition.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT

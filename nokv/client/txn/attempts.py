@@ -7,8 +7,6 @@ snapshots.
 nokv/api/losses.py decides when a call gets priority, and when it stops. etcd and TiKV give no priority.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ The short scans of one region share requests, and the requests of all regions ar
 answer does not decide its check is then repeated by itself, page by page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ ANSWER_S, which shows that it is still there. A claim only advises, so a region 
 leader may be unreachable. The attempt then meets that problem by itself, or at worst loses once more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

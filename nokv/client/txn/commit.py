@@ -33,8 +33,6 @@ Keys are passed around as their positions in the list of writes. docs/internals/
 and explains why every reader sees the commit as atomic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The two ways in which a transaction knows when one of its values expires. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT

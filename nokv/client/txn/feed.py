@@ -10,8 +10,6 @@ page, no faster than the program reads it. `_run` keeps the cluster from collect
 docs/internals/execution.md has the store's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

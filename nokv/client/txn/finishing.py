@@ -1,7 +1,5 @@
 """Background work that continues after a call has returned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

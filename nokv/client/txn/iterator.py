@@ -1,7 +1,5 @@
 """The iterator of a client, which reads ahead a page at a time."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from nokv.api.arguments import as_bytes

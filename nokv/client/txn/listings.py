@@ -3,8 +3,6 @@
 A range is *resolved* up to a timestamp once all its changes up to there are known, and no further one can commit there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

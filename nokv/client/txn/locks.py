@@ -1,7 +1,5 @@
 """Lists the locks that transactions hold, over all regions."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from nokv._ext.cluster.command import pack_reads, pack_scan

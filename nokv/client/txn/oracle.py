@@ -8,8 +8,6 @@ A hold is a timestamp whose versions the cluster keeps. A commit by value has no
 its id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -8,8 +8,6 @@ Only the ranges that keep the oldest change back are asked for more, so about on
 commit that is too large for that is fetched and released in the order of its keys.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field

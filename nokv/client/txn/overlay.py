@@ -5,8 +5,6 @@ scan reports the ranges in which it has met only keys that the transaction has w
 *hidden* ranges (_ext/base/pending.pyx). The commit still checks them, as a part of the scan that has reported them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from typing import Any

@@ -9,8 +9,6 @@ requests to every scan of a program that reads them all. So the first request is
 last large first page of this family. `Backend.first_rows` remembers that.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ A transaction that deletes a range locks it as a whole. Resolving such a lock tu
 removes it after a rollback. An empty upper bound means no bound. See docs/internals/transactions.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX

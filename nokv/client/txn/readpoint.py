@@ -4,8 +4,6 @@ A *hold* (client/hold.py) is a timestamp whose versions the cluster keeps. To *f
 a short scan its rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -5,8 +5,6 @@ The keys of named families lie in one reserved range, the *area* (nokv/cluster/k
 over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

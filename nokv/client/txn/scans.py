@@ -1,7 +1,5 @@
 """The scan that the asyncio client returns. `pages.py` fetches its pairs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import Any, Self

@@ -4,8 +4,6 @@ A `ReadPoint` is the timestamp that a snapshot or a scan reads at, and a `Hold` 
 A *raw* key is one with the prefix of its family, as the stores have it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import partial
 from typing import Any, Self, overload

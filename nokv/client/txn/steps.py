@@ -10,8 +10,6 @@ client is dead, the lock is finished accordingly. If it is alive, a reader pushe
 timestamp, and then ignores its locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

@@ -13,8 +13,6 @@ needs only a *commit id*: a recent timestamp that no other transaction has, and 
 its own thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial

@@ -7,8 +7,6 @@ A *step* is one request of the commit protocol to one region, and a *hold* is a 
 keeps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -5,8 +5,6 @@ keys whose requests are under way together. It also bounds what waits at a store
 and in front of the requests of other clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, repeat
 

@@ -8,8 +8,6 @@ The *rooted log* is the meta-roots' log of the cluster's metadata, and a *token*
 *view* is its copy of that log together with the heartbeats that it has received.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence

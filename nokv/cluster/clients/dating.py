@@ -7,8 +7,6 @@ To *date* a write is to give it its commit timestamp. During a *write lease*, a 
 that it has, without asking again. A *recall* asks it to end the lease early, which it confirms with a *release*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 Nothing here is durable, because a coordinator introduces itself again whenever the heartbeats stop.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 

@@ -4,8 +4,6 @@ The coordinators use these records to decide which of them should hold the lease
 (`nokv/cluster/coordinator/fitness.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

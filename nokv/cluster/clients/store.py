@@ -1,7 +1,5 @@
 """The client of a store's admin service, and the values that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

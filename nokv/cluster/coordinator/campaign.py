@@ -4,8 +4,6 @@
 reach. This module combines the two, and does the IO. An *era* is one tenure of the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

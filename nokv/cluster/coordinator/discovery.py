@@ -7,8 +7,6 @@ its own meta-roots are gone, as after a long time without power, it asks the oth
 The *rooted log* is the meta-roots' log of the cluster's metadata, and the *truth* is the state that it describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

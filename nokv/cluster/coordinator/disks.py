@@ -5,8 +5,6 @@ data. The larger of the two is its reserve. A store with less than that is nearl
 new ones only while twice the reserve stays free, so that replicas do not move back and forth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_low

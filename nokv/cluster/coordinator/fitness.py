@@ -14,8 +14,6 @@ for two durations of the lease. A coordinator's *reach* is the number of stores 
 All of this only delays appends that `lease.py` allows, so the safety of the lease does not depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

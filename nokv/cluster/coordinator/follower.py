@@ -4,8 +4,6 @@ The *tail* is the stream of the log's new records. The *view* has the state that
 stores' heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from enum import Enum

@@ -5,8 +5,6 @@ spread only when a store's processor is the limit. Three rules keep them from mo
 last for some seconds, leaders then stay spread for minutes, and gathering stops well below saturation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from nokv.cluster.coordinator.loads import Handover, Led, handover, voter_on

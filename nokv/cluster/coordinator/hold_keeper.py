@@ -4,8 +4,6 @@ The holds live in memory (`safepoint.py`), but the rooted log says how long they
 point for that long, so the safe point never passes a timestamp that is still being read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

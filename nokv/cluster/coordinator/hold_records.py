@@ -5,8 +5,6 @@ the timestamp below which old versions may be removed. The holds themselves are 
 on these records. As there, holds of nearby timestamps share a *bucket*, and count as the oldest of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 A request never appends by itself. If its window is used up, it wakes the task that does, and waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from nokv.cluster.coordinator.campaign import Campaign

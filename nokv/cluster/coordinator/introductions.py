@@ -4,8 +4,6 @@ The rooted log has the address of every store, so this works even if all the coo
 are gone. `nokv/cluster/clients/learning.py` is the store's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

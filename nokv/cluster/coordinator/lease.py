@@ -30,8 +30,6 @@ no part. Even if this fails, ids and timestamps stay unique, because an era hand
 successor starts at those fences.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -5,8 +5,6 @@ store exchanges a busy region for a quiet one. Each step reduces the difference 
 come to an end under a steady load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ the region survives each failure that it survives both before and after the move
 and zones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Set
 from dataclasses import dataclass
 

@@ -28,8 +28,6 @@ It runs three tasks on the event loop: `_follow`, `_compete` and `Campaign.watch
 methods on plain values, and needs no lock. Only `_compete` appends for the lease and its holder, one batch at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ A region's *weight* is its size in bytes. *Slack* is the smallest difference bet
 move. *Crowding* says how much a region's replicas share zones and machines, and lower is better.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Set
 from dataclasses import dataclass, field

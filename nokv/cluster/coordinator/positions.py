@@ -5,8 +5,6 @@ for a limited time, and its *owner* is the client that has asked for it. Holds o
 which the caller chooses. A range with an empty upper bound reaches to the last key.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from nokv.api.arguments import successor

@@ -1,7 +1,5 @@
 """Appends the events of stores and operators to the rooted log. Any coordinator does that, even without the lease."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

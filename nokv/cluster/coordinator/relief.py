@@ -9,8 +9,6 @@ expensive, so it is the operator's decision.
 `plan_relief` decides. `Relief` remembers the decisions until they are carried out, and replicas.py makes the moves.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass

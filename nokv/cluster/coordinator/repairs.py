@@ -4,8 +4,6 @@ The *rooted* number is the one that the meta-roots' log has recorded, or 0 if it
 coordinators' `--replicas`, or 0 if it was not given.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

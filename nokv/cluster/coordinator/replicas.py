@@ -10,8 +10,6 @@ the planner keeps runs long. A leader that is asked to add a learner first cuts 
 therefore moves part by part, from the beginning of a run, for as long as the reason for the move holds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace

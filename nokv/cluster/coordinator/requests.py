@@ -5,8 +5,6 @@ only its own request, and a repeated one takes over that of its interrupted run.
 of an owner that has died expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from nokv.cluster.coordinator.repairs import RepairRequest

@@ -1,7 +1,5 @@
 """Knows which stores belong to the cluster, which process owns each store id, and which stores have fallen silent."""
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

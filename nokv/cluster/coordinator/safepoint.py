@@ -13,8 +13,6 @@ An administrator may release the holds of a client. That cannot cause a wrong re
 timestamps whose versions it has removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv.cluster.control import RangeSafePoints

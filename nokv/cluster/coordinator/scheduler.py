@@ -20,8 +20,6 @@ After a leader transfer that did not merely expire, the region is left alone for
 An operation is only a hint, and a successor makes its own decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice

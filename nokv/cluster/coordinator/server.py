@@ -8,8 +8,6 @@ coordinator's port, where `nokv root` can read it. The directory's exclusive loc
 this coordinator is dead, so its lease is taken over without waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

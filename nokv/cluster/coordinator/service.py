@@ -5,8 +5,6 @@ range that it has reserved in the meta-roots' log. The *truth* is the state of t
 a timestamp for a reader or a watcher. node.py explains these.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A signal that wakes all tasks which wait for it, again and again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -7,8 +7,6 @@ No reader gets a timestamp while a store may still date writes before it. Stores
 reader's request recalls, and which a successor waits out (`write_leases.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -8,8 +8,6 @@ A *trial* runs from the first transfer (`moves`) until `judge`. If it has failed
 back to, and spreading pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ A fence is up to one window in the future. A successor waits until that time has
 once would move the cluster's time ahead and expire values early. It never waits longer than one window.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.timestamps import LOGICAL_BITS, compose, physical_ms
 
 __all__ = ["TSO_COUNT_MAX", "TsoAllocator"]

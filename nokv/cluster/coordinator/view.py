@@ -7,8 +7,6 @@ The *truth* is the cluster's metadata according to the meta-roots' log, and the 
 records. A *token* is a position in the log. An *incarnation* is the number of one start of a store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Events and tokens are converted in `nokv.cluster.metaroot.wire`, and regions, pe
 `nokv.rpc.region_wire`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from nokv.cluster.control import (

@@ -10,8 +10,6 @@ Writes under the leases of different stores get timestamps in no particular orde
 watcher would, so no lease is granted while there is one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ below which the holder may hand out ids or timestamps. A *hand-over* lasts from 
 holder has confirmed its fences and closed it. A *folded* record was discarded because a later one supersedes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
 

@@ -1,7 +1,5 @@
 """Pending and finished region changes. Pure: it does no IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol

@@ -5,8 +5,6 @@ checkpoint (docs/internals/formats/root_event.md) and is written atomically. The
 log is compacted only up to the older one, so a damaged newest file only makes the restart slower.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ An append is safe to retry although it is a write: an event that is already in e
 pause. The error that is raised at the deadline says whether the outcome is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

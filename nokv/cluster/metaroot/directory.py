@@ -4,8 +4,6 @@
 verify`. Both raise Corruption if there is a gap between the checkpoint and the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ An *era* is the numbered tenure of one coordinator as the lease holder. A *fence
 out ids or timestamps, and the *frontiers* of an era are the two fences at its start or at its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum

@@ -14,8 +14,6 @@ reader or a watcher.
 A log keeps its old records when the cluster is converted.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.metaroot.events import HoldTimes
 
 __all__ = ["decode_holds", "granted_token", "says_drains", "says_lost"]

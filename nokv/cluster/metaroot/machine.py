@@ -4,8 +4,6 @@ It uses no IO and no clock, and is not thread-safe. Every replica applies the sa
 and the same records. The newest records are retained for readers and subscribers (retention.py).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from nokv.cluster.metaroot.events import RootRecord, RootToken

@@ -13,8 +13,6 @@ The rules for an empty, outdated or copied directory are in `nokv/cluster/multir
 uses too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -7,8 +7,6 @@ event that is set, and then replaced, whenever entries are applied.
 The node runs on the event loop and uses Raft only through `RaftGroup`, which `server.py` implements.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Protocol

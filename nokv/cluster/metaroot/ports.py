@@ -6,8 +6,6 @@
 Both write the same files, which `nokv root` can read, and both give the same guarantees.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -5,8 +5,6 @@ before it inserts. Start keys are stored in blocks of a few hundred, so that an 
 only one block.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 

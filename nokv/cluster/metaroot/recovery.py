@@ -11,8 +11,6 @@ allowed, and the coordinators' open era ends (`TruthRecovered`). A *fence* is th
 hand out ids or timestamps, and an *era* is the tenure of one coordinator as the lease holder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Reports may be repeated or arrive out of order, for example after a change of le
 `conf_version` for its members and `version` for its range. A descriptor never goes back to an earlier epoch.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nokv.cluster.metaroot.changes import PendingPeerChange, PendingRangeChange, RegionCatalog, union

@@ -15,8 +15,6 @@ which distinguishes folding from a gap.
 Retention depends only on the log, so every replica keeps the same records, even after restoring a checkpoint.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

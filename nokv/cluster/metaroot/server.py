@@ -5,8 +5,6 @@ and root/ holds the checkpoints; the rest of the engine is unused. At the start 
 checkpoint, applies the committed entries after it, and begins to serve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

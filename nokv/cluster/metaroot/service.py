@@ -1,7 +1,5 @@
 """The nokv.v1.Root gRPC service. It converts between protobuf and a RootNode, and makes no decisions itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import asdict

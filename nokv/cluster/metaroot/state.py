@@ -35,8 +35,6 @@ The handlers of these events enforce four guarantees:
   it together with its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import chain, pairwise

@@ -8,8 +8,6 @@ All input is validated. Bad data raises `Corruption` if it comes from the log or
 from a caller.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, fields

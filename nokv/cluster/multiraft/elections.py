@@ -8,8 +8,6 @@ its election ends, so the pace follows the speed of the machines.
 Repeated attempts have slots of their own, so that groups without a quorum do not delay the others.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from nokv._ext.cluster.cycle import Group

@@ -3,8 +3,6 @@
 It is used only on the event loop's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The winner of an election always knows its reason, because the reason of a trans
 take over. Its voters record what they know, which is all that remains once the winner's process has ended.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

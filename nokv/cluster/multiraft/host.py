@@ -44,8 +44,6 @@ If saving or applying fails, the host stops permanently and calls `on_fatal`. Th
 with status 70, before anything else can be written or acknowledged.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

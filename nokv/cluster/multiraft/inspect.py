@@ -1,7 +1,5 @@
 """Describes Raft log records for `nokv.engine.tools.inspect`, which reads the WAL that contains them."""
 
-from __future__ import annotations
-
 from nokv._ext.cluster.raftcodec import RECORD_ENTRIES, RECORD_HARD_STATE, RECORD_MARK, RECORD_REMOVED
 from nokv.cluster.multiraft.wire import CODEC
 from nokv.engine.tools.reports import RecordDetails

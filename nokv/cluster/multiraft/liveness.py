@@ -20,8 +20,6 @@ briefly. Safety does not depend on any of this, so an accidental XOR match (2**-
 A heartbeat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/raft_message.md has the layout.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

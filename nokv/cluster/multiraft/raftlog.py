@@ -33,8 +33,6 @@ An owner that keeps applied data in the engine, such as a store, must follow the
   the installation.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import itertools

@@ -8,8 +8,6 @@ A leader sends Raft's own heartbeats to a member whose item does not come back, 
 release without renewals. docs/internals/formats/raft_message.md has the layout.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

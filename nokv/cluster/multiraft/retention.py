@@ -5,8 +5,6 @@ beside enough writes it never catches up. So every user of `multiraft` truncates
 its log reaches a bound of its own.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.progress import Progress, ProgressState
 from nokv.cluster.raft.state import MemberState
 

@@ -1,7 +1,5 @@
 """Writes the files of an arriving snapshot, for the owners of groups."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

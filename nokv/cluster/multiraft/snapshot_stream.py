@@ -8,8 +8,6 @@ side then borrows the connection's socket, and moves them between it and the dis
 processor time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import socket

@@ -7,8 +7,6 @@ afterwards. If the queue is full, the newest messages are dropped and counted, a
 Everything runs on the event loop on which the stream was created.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ On a fast disk, handing a sync to a thread costs more than waiting for it, and w
 meanwhile. On a slow disk, a sync on the event loop delays every read. All methods belong to the loop's thread.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

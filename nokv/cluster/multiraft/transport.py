@@ -13,8 +13,6 @@ Message streams are in `stream.py`, snapshots in `snapshot_stream.py`, and their
 service is defined in proto/nokv/pb/raft.proto, and the payloads in docs/internals/formats/raft_message.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing

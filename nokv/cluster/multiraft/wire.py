@@ -4,8 +4,6 @@ Pure: it does no IO, and any thread may use it. The layouts are in docs/internal
 raft_log.md.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, RaftCodec

@@ -5,8 +5,6 @@ Its answer has the value that the counter had before the commit. A repeated step
 commit record, because no sweep removes the versions that a reader at `start_ts` or later could see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT

@@ -1,7 +1,5 @@
 """The answer of a store to a watcher, and its packed form (docs/internals/formats/command.md). Pure."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, NamedTuple
 

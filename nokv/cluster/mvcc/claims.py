@@ -3,8 +3,6 @@
 nokv/api/losses.py explains claims. The layout of the bytes is in docs/internals/formats/command.md.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import Enum
 from typing import NamedTuple

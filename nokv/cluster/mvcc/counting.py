@@ -10,8 +10,6 @@ counts as absent from the start.
 A *promoted* value is one that the directory held before it became a store. It has no commit record.
 """
 
-from __future__ import annotations
-
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import unpack_batch, unpack_writes

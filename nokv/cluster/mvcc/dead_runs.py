@@ -15,8 +15,6 @@ A reader at or above the horizon may therefore skip a run, except for the keys t
 list is what lets concurrent transactions jump, whose snapshots are all slightly older than the last delete.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from operator import itemgetter

@@ -8,8 +8,6 @@ A *step* is one command of a transaction for one region, such as a prewrite or a
 whose commit or rollback decides the whole transaction, and its other keys are *secondary*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv._ext.cluster.mvcc import versioned_key

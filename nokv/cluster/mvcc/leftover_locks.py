@@ -3,8 +3,6 @@
 In a cluster, the next reader finishes such a lock. Without a cluster, the same steps run here on the records alone.
 """
 
-from __future__ import annotations
-
 from nokv._ext.base.batch import WriteBatch
 from nokv.cluster.mvcc.locks import decode_pending
 from nokv.cluster.mvcc.range_steps import resolve_ranges

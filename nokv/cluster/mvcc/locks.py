@@ -5,8 +5,6 @@ other locks. A *parallel commit* counts as committed once all its keys are locke
 *pending* and lists those keys. See docs/internals/formats/mvcc.md.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ family begins with a prefix for the family. These prefixes form the *reserved ar
 that would fall into it is *escaped* with a prefix too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, repeat
 from typing import Any, NamedTuple

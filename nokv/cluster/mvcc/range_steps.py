@@ -7,8 +7,6 @@ A *step* is one command of a transaction for one region. A range *tombstone* is 
 of the keys in its range (ranges.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

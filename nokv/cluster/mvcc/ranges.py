@@ -10,8 +10,6 @@ and merges carry them like any other key, and only a split has to cut them. `Ran
 See docs/internals/formats/families.md.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from bisect import bisect_left, bisect_right

@@ -15,8 +15,6 @@ snapshot. docs/internals/formats/mvcc.md has the layout.
 newest range tombstone over it that the reader sees, or 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from typing import Any
 

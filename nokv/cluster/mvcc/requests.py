@@ -12,8 +12,6 @@ and an `Answer` for the client.
 A step is *dated* if it needs a fresh timestamp. A *parallel commit* counts as committed once all its keys are locked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum

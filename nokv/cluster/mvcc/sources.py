@@ -5,8 +5,6 @@ rows without a result does it ask here for a better place to go on, as RocksDB d
 There are two such cases: a key with many versions, and many keys without a value (dead_runs.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -35,8 +35,6 @@ its own transaction, then answer TOO_OLD. `check_status` and `check_keys` only d
 answer ROLLED_BACK, because a committed transaction keeps an outcome record for as long as it has locks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -8,8 +8,6 @@ A *step* is one command of a transaction, such as a prewrite. *Promoted* familie
 became a store. The *floor* of a key is the commit timestamp of the newest range tombstone over it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from copy import copy
 from typing import Protocol

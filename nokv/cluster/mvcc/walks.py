@@ -1,7 +1,5 @@
 """Reads a whole family of a directory in compiled pages, for a command that is the directory's only reader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nokv._ext.cluster.walk import Walk, unmap_pages

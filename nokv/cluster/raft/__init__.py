@@ -19,8 +19,6 @@ One write passes through the package like this:
 John Ousterhout. "The thesis" is Ongaro's "Consensus: Bridging Theory and Practice".
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.confchange import (
     ConfChange,
     ConfChangeKind,

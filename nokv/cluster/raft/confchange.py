@@ -17,8 +17,6 @@ changes, a kind byte and a varint node id for each change, the context with a va
 of all that. Empty data encodes the empty ConfChangeV2, which leaves the joint configuration.
 """
 
-from __future__ import annotations
-
 import enum
 import zlib
 from dataclasses import dataclass

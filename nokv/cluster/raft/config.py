@@ -1,7 +1,5 @@
 """The options of one Raft node."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass

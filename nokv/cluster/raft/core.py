@@ -42,8 +42,6 @@ The behaviour follows etcd-io/raft, and passes its interaction tests. Comments c
 Ongaro's thesis where these explain a rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

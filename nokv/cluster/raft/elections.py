@@ -11,8 +11,6 @@ A member that is cut off would raise its term with each attempt, and depose a he
 *pre-vote* it first asks whether it could win, which changes no member's term or vote (section 9.6).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv.cluster.raft.config import ReadMode

@@ -1,7 +1,5 @@
 """The errors of the Raft state machine."""
 
-from __future__ import annotations
-
 from nokv.errors import InvariantError, NoKVError, RetryError
 
 __all__ = [

@@ -15,8 +15,6 @@ after the message or request has arrived, so that any time during which the proc
 reading, a member makes no promise and serves no read under a lease. The lease does not depend on ticks.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.config import ReadMode
 from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import NO_LIMIT, NO_NODE, Message

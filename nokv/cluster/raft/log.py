@@ -20,8 +20,6 @@ Entries up to `committed` never change. A leader that contradicts one proves tha
 assumes never to happen. This module then raises LogLost instead of guessing which side is right.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.config import RaftLogger
 from nokv.cluster.raft.errors import Compacted, LogLost, LogUnavailable, StorageError
 from nokv.cluster.raft.storage import LogStorage, entry_size_bytes, limit_size

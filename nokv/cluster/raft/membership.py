@@ -6,8 +6,6 @@ leader admits a change only after it has applied the previous one, and a member 
 committed change to apply (`elections.py`).
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.confchange import Changer, ConfChangeV2, decode_conf_change, describe_conf_change, restore
 from nokv.cluster.raft.errors import ConfChangeError
 from nokv.cluster.raft.progress import ProgressMap

@@ -14,8 +14,6 @@ The transitions are:
     PROBE, REPLICATE --entries compacted--> SNAPSHOT --applied--> REPLICATE,  --reported done or failed--> PROBE
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 from collections import deque

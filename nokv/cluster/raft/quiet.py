@@ -11,8 +11,6 @@ election timeout or no longer confirms the group (`nokv/cluster/multiraft/livene
 This follows CockroachDB's quiescence and TiKV's hibernated regions, with one heartbeat per pair of processes.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.progress import Progress, ProgressState
 from nokv.cluster.raft.quorum import VoteResult
 from nokv.cluster.raft.readindex import ReadIndex

@@ -7,8 +7,6 @@ An empty set of voters agrees to everything. A configuration that is not joint c
 with an empty second half.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -30,8 +30,6 @@ again. The term may therefore have changed by the time of `advance`, which then 
 See docs/internals/raft.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

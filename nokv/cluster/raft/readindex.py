@@ -8,8 +8,6 @@ read index may then serve the read (Ongaro's thesis, section 6.4).
 `reads.py` tracks the heartbeat rounds, and `lease.py` the lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv.cluster.raft.lease import ReadLease

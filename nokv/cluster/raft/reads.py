@@ -6,8 +6,6 @@ share that round. Round numbers are never reused within a term, so an old respon
 the caller reuses a context.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

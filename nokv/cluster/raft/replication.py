@@ -20,8 +20,6 @@ members are *spared*, and get the entries in batches, each of which is a *releas
 Leader transfer is here too, because the target must first receive the whole log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from nokv.cluster.raft.config import ReadMode

@@ -4,8 +4,6 @@ See Ongaro's thesis, section 5.1. Raft only decides when a snapshot is sent and 
 creates, transfers and installs the data.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.raft.errors import SnapshotTemporarilyUnavailable
 from nokv.cluster.raft.membership import MembershipChanges
 from nokv.cluster.raft.progress import Progress, ProgressState

@@ -3,8 +3,6 @@
 All parts of the state machine share one instance. State that only one part needs stays in that part.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nokv.cluster.raft.config import RaftConfig, RaftLogger

@@ -4,8 +4,6 @@ Its methods are called in the middle of a step, so they must be synchronous and 
 writes to the storage, between `ready` and `advance`. It is used by one thread.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from nokv.cluster.raft.types import ConfState, Entry, HardState, RaftSnapshot

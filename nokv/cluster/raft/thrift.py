@@ -10,8 +10,6 @@ proposal until a fast tick finds that proposals have paused. A busy leader sends
 last commit, and holds it back from the others, the *spared* members, until the next *release*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from nokv.cluster.raft.progress import ProgressState

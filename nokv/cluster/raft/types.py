@@ -4,8 +4,6 @@ Classes that are created once per entry or message are not frozen, because freez
 them as read-only once they have been passed on. Enum values are stored and sent, so they must never change.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ The *meta-root* keeps the cluster's metadata in its *rooted log*. The *TSO* is t
 an *incarnation* is the number of one start of a store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -7,8 +7,6 @@ The *execution plane* consists of the stores. An *admission* is a store's decisi
 proposed, and its *terminal* event after it is applied.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from enum import Enum

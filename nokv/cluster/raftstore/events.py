@@ -7,8 +7,6 @@ To *publish* a snapshot is to make its data the replica's own. To publish an eve
 which only a leader does.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

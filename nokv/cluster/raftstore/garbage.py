@@ -18,8 +18,6 @@ that key again, where no write can come in between, and deletes.
 See docs/internals/execution.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

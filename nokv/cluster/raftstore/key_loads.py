@@ -5,8 +5,6 @@ commit records together, and then for all values that are stored elsewhere. A lo
 again on the event loop. So a load needs no consistent view of a region, and cannot make an answer wrong.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Container, Sequence

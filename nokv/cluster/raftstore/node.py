@@ -9,8 +9,6 @@ store keeps serving when the coordinator is down. Everything runs on the asyncio
 given to the threads of tasks.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The limits and timeouts of a store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The calls that one store makes to another. Failures are raised as PreconditionFailed or Unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -11,8 +11,6 @@ A *step* is a command of a transaction, such as a prewrite or a commit. A write 
 its place in a `WriteState`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

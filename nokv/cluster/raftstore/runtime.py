@@ -1,7 +1,5 @@
 """The clocks, the event loop, the threads and the options that the parts of one store run with. One thread."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The open directory of a store: its engine, its Raft log, and its local records as they are kept in memory."""
 
-from __future__ import annotations
-
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc import MVCC_FAMILIES
 from nokv.cluster.mvcc.locks import LockedKeys

@@ -5,8 +5,6 @@ events.py. node.py has the process with its sockets and its event loop. Everythi
 receives the results of background work.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ No failure goes unnoticed. A store whose loop has ended would look ready but not
 and ends the process. Everything except the workers runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor

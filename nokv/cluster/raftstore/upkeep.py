@@ -1,7 +1,5 @@
 """The periodic work of a store: ticks, and truncating the Raft logs after flushes. It runs on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

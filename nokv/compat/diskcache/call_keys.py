@@ -1,7 +1,5 @@
 """The keys that diskcache itself gives to functions and their calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import chain
 from typing import Any

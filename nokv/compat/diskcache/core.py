@@ -8,8 +8,6 @@ the transaction. So each thread has a *current* native cache, which is the view 
 and every method goes through it.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """`Disk` and `JSONDisk`, whose subclasses choose how keys and values are serialized. They write no files here."""
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from functools import cached_property

@@ -1,7 +1,5 @@
 """diskcache's `FanoutCache`. Writers do not block each other here, so there are no shards."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads a directory that diskcache has written. Its data is not changed, and nothing is unpickled."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 `cache` is a Cache of core.py throughout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

@@ -5,8 +5,6 @@ themselves. A number is encoded as `r` and its decimal text, so 10 comes before 
 equal length, so for them the two orders agree, and the ends of a queue are found without reading all keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any

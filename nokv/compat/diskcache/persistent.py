@@ -5,8 +5,6 @@ Both are thin layers on a `Cache` that evicts nothing. A deque is one of its que
 numbers as keys. An index stores a position beside each entry, because our keys are sorted and not in insertion order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import os

@@ -3,8 +3,6 @@
 They assume that their keys are not evicted, which `eviction_policy="none"` guarantees.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

@@ -4,8 +4,6 @@ There is no SQLite here. A statement that looks up raw keys, stores raw values o
 translated into calls of the cache. Any other raises NotSupported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

@@ -12,8 +12,6 @@ The behaviour follows plyvel's documentation, https://plyvel.readthedocs.io/en/l
 database.py first, which has DB, PrefixedDB and Snapshot.
 """
 
-from __future__ import annotations
-
 from nokv.compat.plyvel.batch import WriteBatch as WriteBatch
 from nokv.compat.plyvel.database import DB
 from nokv.compat.plyvel.database import PrefixedDB as PrefixedDB

@@ -1,7 +1,5 @@
 """Checks arguments as plyvel does, and translates LevelDB's options to NoKV's."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, NoReturn

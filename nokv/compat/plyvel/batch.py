@@ -1,7 +1,5 @@
 """plyvel's WriteBatch."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, NoReturn
 

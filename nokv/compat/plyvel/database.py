@@ -8,8 +8,6 @@ Keys in byte order go straight to the engine. With a comparator they go through 
 has the same methods. `_store` is whichever of the two a database uses.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Opens, destroys and repairs a database's directory, with plyvel's errors."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """plyvel's exceptions, and the translation of NoKV's errors to them."""
 
-from __future__ import annotations
-
 import builtins
 from types import TracebackType
 from typing import Any

@@ -1,7 +1,5 @@
 """plyvel's iterators. `Iterator` is positioned between entries, and `RawIterator` on one."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol, cast
 

@@ -1,7 +1,5 @@
 """The part of a database that its batches and iterators use."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from nokv.compat.order import Order

@@ -1,7 +1,5 @@
 """Computes LevelDB's sizes and properties from NoKV's tables."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

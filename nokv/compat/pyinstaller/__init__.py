@@ -4,8 +4,6 @@
 shared directory.
 """
 
-from __future__ import annotations
-
 import os
 
 __all__ = ["hook_directories"]

@@ -11,8 +11,6 @@ of room for all that work. Each flush of a load raises the limit by at least one
 `l0_files_slow`. Each other flush lowers it by at least one, and resets it if the compactions have caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from nokv._ext.base.merge import OwnedCursor

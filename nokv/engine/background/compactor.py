@@ -13,8 +13,6 @@ On a full disk a merge has no room for its output. `free_space` then removes gar
 room, and borrows that from the *reserve*, disk space that the write-ahead log keeps for this purpose.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -14,8 +14,6 @@ RocksDB's auto-tuned rate limiter has the same aim. It limits bytes per second, 
 estimate of the disk's speed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

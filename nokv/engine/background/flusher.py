@@ -1,7 +1,5 @@
 """Flushes full memtables to tables of level 0, and releases the log segments that those tables replace."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Garbage grows old, values expire, and snapshots end, without any flush that would start a compaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from nokv._ext.db.apply import WritableStore

@@ -1,7 +1,5 @@
 """Two ways for one thread to wait for others, which a failed allocation or an interrupt cannot deadlock."""
 
-from __future__ import annotations
-
 import threading
 
 __all__ = ["Signal", "Wakeup"]

@@ -4,8 +4,6 @@ A task receives the store as its argument. The parts of a database do not refer 
 freed as soon as the program drops its last reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

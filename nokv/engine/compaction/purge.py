@@ -5,8 +5,6 @@ A *purge* rewrites one table without its hidden entries, and needs room only for
 range deletes cover wholly needs no room at all.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

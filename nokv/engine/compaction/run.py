@@ -9,8 +9,6 @@ The *filter* (`VersionFilter`) decides which versions of a key are kept. The *si
 A *move* gives tables another level without rewriting them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol

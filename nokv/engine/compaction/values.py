@@ -18,8 +18,6 @@ The files that a table refers to are among its properties, so removal never depe
 See docs/internals/formats/value_file.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from nokv._ext.read.version import Version

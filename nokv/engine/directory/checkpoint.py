@@ -8,8 +8,6 @@
 A directory with tables but without CURRENT refuses to open, so a crash cannot leave a checkpoint that looks complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

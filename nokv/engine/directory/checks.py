@@ -1,7 +1,5 @@
 """Checks of a database's directory before it is used, and the translation of the operating system's errors about it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

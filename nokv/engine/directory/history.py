@@ -8,8 +8,6 @@ A *position* orders the states of a database. It is the sequence of a directory,
 revision of etcd. Timestamps are above all sequences, so positions also rise across a promotion.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Processes that open a directory with shared=True are its *members*. Each locks a
 the directory. They may start a *helper*, a process that does their background work and ends after the last of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -3,8 +3,6 @@
 A database is *private* unless every user of the machine can read it. Only the owner may read a copy of a private one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Finds the files that the manifest does not name, which an interrupted flush or compaction has left."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable
 

@@ -9,8 +9,6 @@ a whole part of it between two 512-byte boundaries is zeros, as happens when a f
 Any other damage is corruption. The header's own checksum distinguishes a damaged length from a file that ends early.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

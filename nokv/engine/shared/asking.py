@@ -5,8 +5,6 @@ work for all members. That is normally a separate *helper* process. All of them 
 maintainer counts its heartbeats, and whose TERM rises with each new maintainer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -27,7 +27,7 @@ syncs each of them itself. The files have the formats of any other directory, so
 is an ordinary recovery. docs/internals/formats/shared.md describes the control page and the locks.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 import contextlib
 import os

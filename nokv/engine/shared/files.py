@@ -4,8 +4,6 @@ A *member* is an open handle of the shared directory, and the *maintainer* is th
 work for all members. `place` (sst/external.py) puts a table under a new name, as a hard link or else as a copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -10,8 +10,6 @@ first by the directory's lock must also be the first by that of LOCK. Otherwise 
 the two would not see each other's mapped pages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

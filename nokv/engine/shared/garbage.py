@@ -1,7 +1,5 @@
 """Frees a given amount of space on request, without ever needing much more. A cache keeps its size limit with this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from nokv.engine.compaction.picker import Compaction, merge_into, pick_compaction

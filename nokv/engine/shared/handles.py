@@ -5,8 +5,6 @@ memtable. `db._fresh()` returns a tail with every write that has returned in any
 process that flushes and compacts for all of them.
 """
 
-from __future__ import annotations
-
 from itertools import zip_longest
 from typing import Any
 

@@ -12,8 +12,6 @@ work for all members. They all map the *control page* (`folder.page`). A member'
 file which it keeps locked while it is open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ work for all members. The *helper* is a process that does nothing but that. A *s
 member.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -11,8 +11,6 @@ tells them where. Its *epoch* rises whenever they must map the active segment ag
 later one has begun. A *takeover* is a new maintainer's continuing a log that another process has left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ such as an ingest, take it back for their duration. The `on_` methods answer the
 its own. Two more threads replay the log and create the next segment ahead of time, so that members rarely wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

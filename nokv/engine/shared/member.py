@@ -18,8 +18,6 @@ the control page. The modules for maintainers, helpers and requests are imported
 pays for each import. `Member.check` states the invariants.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

@@ -1,7 +1,5 @@
 """The checks of `nokv.open(path, shared=True)` before a process joins."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from nokv.engine.directory.checks import held_files, typed_os_errors

@@ -1,8 +1,6 @@
 """Collects helpers that have ended. A helper is an orphan, so process 1 of a container becomes its parent. If that is
 an ordinary program, it does not expect such children, and each of them would stay as a zombie."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

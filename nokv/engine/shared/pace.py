@@ -5,8 +5,6 @@ then all stall for many seconds. The remaining room in level 0 is therefore spre
 compactions will take. A wrong estimate of that time corrects itself, because the pace slows as the room shrinks.
 """
 
-from __future__ import annotations
-
 from nokv.engine.compaction.picker import Levels, due_bytes
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.options import LsmOptions

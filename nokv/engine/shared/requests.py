@@ -6,8 +6,6 @@ A *member* is an open handle of the shared directory, and the *maintainer* is th
 work for all members.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -9,8 +9,6 @@ work for all members. The *control page* is the shared memory that tells members
 whenever they must map the active segment again.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import cast
 

@@ -8,8 +8,6 @@ work for all members. The *control page* is the shared memory that has the newes
 manifest's changes. A tail is *retired* once it no longer follows the log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import weakref

@@ -6,8 +6,6 @@ locks KEPT_BYTE meanwhile. The last sender waits for that byte at its close (`Fo
 open, copy or remove the directory next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import weakref

@@ -13,8 +13,6 @@ it has no entry in the table's key range. In two cases a linked table gets one n
   the receiver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Names tables, and opens them through the file port. `writing.py` writes them."""
 
-from __future__ import annotations
-
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv.engine.manifest.edit import FileMeta

@@ -6,8 +6,6 @@ database once the manifest names it. Until then it is a leftover, which the next
 A table has format 3 or 4 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which all releases read.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

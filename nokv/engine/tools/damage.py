@@ -7,8 +7,6 @@ the manifest had, is set aside, and the output of a compaction to the bottom lev
 Such a table is *settled*: the compaction has set the sequences of all its entries to 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """`destroy`: remove a database and nothing else (docs/internals/backup_design.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ A repair reads and renames tables and value files, but never writes to them. The
 these, and copies of the other files.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

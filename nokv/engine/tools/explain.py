@@ -5,8 +5,6 @@ This is a separate lookup through the same structures and cache as a get, so ord
 includes one call from Python. Any thread may use it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from itertools import islice

@@ -5,8 +5,6 @@ stopped or a running database, and raise Corruption with the position of damaged
 whether a directory is a database.
 """
 
-from __future__ import annotations
-
 import shlex
 import struct
 from collections import Counter

@@ -12,8 +12,6 @@ that a crash leaves a directory that either opens as repaired, or refuses to ope
 this file, a key begins with one byte that holds the id of its family.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -8,8 +8,6 @@ The filter, the hash index and the directories are not used, so their damage los
 the index, to get past a damaged block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from collections.abc import Iterator, Mapping

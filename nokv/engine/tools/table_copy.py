@@ -5,8 +5,6 @@ show, not even after an interrupt, and no deleted or overwritten value reaches i
 The files are real copies, so damage to one directory does not affect the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv._ext.base.crc32c import crc32c

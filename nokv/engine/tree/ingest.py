@@ -7,8 +7,6 @@ An *external* table is one that is written for another directory, and all its en
 A *sinking* table later moves from level 0 to a deep level without a merge.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

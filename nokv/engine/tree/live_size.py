@@ -5,8 +5,6 @@ its stored bytes, and an entry's share counts until a newer write hides it. So t
 hidden. Unlike the survey of garbage, this ignores snapshots, and does not count deletes as data.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from random import Random

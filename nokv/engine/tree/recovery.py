@@ -7,8 +7,6 @@ A *retainer* is a user of the write-ahead log, such as the engine or Raft, that 
 needs. The log frees the segments that no retainer needs.
 """
 
-from __future__ import annotations
-
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES, ArenaPool
 from nokv._ext.base.prefault import Prefaulter
 from nokv._ext.db.apply import WritableStore

@@ -13,8 +13,6 @@ range deletes, and the numbers of the new tables that wait for it. A table in `v
 level 0 to a deep level without a merge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from nokv._ext.base.ranges import Ranges

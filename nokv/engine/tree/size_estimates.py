@@ -4,8 +4,6 @@ An index does not show which keys have their values in value files, although tho
 table with such values is therefore read once, when an estimate first depends on where they are.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

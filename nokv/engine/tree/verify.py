@@ -1,7 +1,5 @@
 """`db.verify()`: every byte of every live table and value file is read and checked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

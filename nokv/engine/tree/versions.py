@@ -24,8 +24,6 @@ not pay for unmapping and freeing it.
 compaction/picker.py chooses compactions, compaction/run.py writes their tables, and background/ decides when they run.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import Counter

@@ -14,8 +14,6 @@ may meanwhile append, begin segments, remove them, and recycle their files. This
 A segment's *link* is its first record, which says at which offset the previous segment ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nokv._ext.wal.segment import DATA_START, LiveSegmentReader

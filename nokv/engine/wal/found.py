@@ -11,8 +11,6 @@ pages dirty. On a copy-on-write file system that needs room too, so the parts th
 A *sync mark* is a record of the log that says up to which position the log had been synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable

@@ -30,8 +30,6 @@ room until it has moved the end. Rotation, retention and the unmapped path hold 
 caller becomes the leader and syncs for all, and holds no lock while it waits for the disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence

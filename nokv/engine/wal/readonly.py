@@ -1,7 +1,5 @@
 """A read-only view of a log. It shows what recovery finds, without changing a byte or creating a segment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 

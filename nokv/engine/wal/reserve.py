@@ -9,8 +9,6 @@ A file therefore holds the reserve. The log gets a segment for ordinary writes o
 Only the file records how much is held, so the reserve outlasts a close or a crash. Any thread may call the methods.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable, Iterator

@@ -15,8 +15,6 @@ A segment's *link* is its first record, which says at which offset the previous 
 record header of the last batch that was read, which the second check compares.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

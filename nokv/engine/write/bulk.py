@@ -7,8 +7,6 @@ log's sequences, by which watchers and backup followers know that they have miss
 The processes of a shared directory learn of all writes from the log, so there the batches are logged all the same.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

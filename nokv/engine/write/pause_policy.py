@@ -11,8 +11,6 @@ thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
 In all functions, `capacity` is the size at which a memtable is full. The *overshoot* is what it grows beyond that.
 """
 
-from __future__ import annotations
-
 __all__ = [
     "FLUSH_RATE_GUESS",
     "LEVEL0_PAUSE_S_MAX",

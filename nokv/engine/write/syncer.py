@@ -1,7 +1,5 @@
 """The background sync for durability="interval". It runs one interval after the first write that is not synced."""
 
-from __future__ import annotations
-
 import contextlib
 
 from nokv._ext.base.arena import ArenaPool

@@ -4,8 +4,6 @@ A writer gets the memtable in slices, and the store's `room_bytes` is where the 
 method holds the write lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv._ext.db.apply import WritableStore

@@ -24,8 +24,6 @@ A full disk is not a permanent failure. Writes raise ReadOnly until there is roo
 writing, and `Refusal` in reader.py for a read-only one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable

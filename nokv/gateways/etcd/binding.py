@@ -1,7 +1,5 @@
 """Registers the etcd services with an HTTP/2 server, and counts their calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """The calling convention of the API's methods, shared by gRPC and JSON. Messages are serialized protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 

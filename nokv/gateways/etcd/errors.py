@@ -3,8 +3,6 @@
 Pure: it does no IO. Each name is a factory for a new error, as in `raise errors.COMPACTED()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

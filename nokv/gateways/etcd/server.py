@@ -1,7 +1,5 @@
 """EtcdServer, which connects the parts of one member on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

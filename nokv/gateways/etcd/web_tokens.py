@@ -1,7 +1,5 @@
 """JSON Web Tokens with etcd's claims: the user, the revision of the accounts, and the end of the token's life."""
 
-from __future__ import annotations
-
 import time
 from functools import lru_cache
 from typing import Any

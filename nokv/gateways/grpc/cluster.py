@@ -5,8 +5,6 @@ lost therefore *claims* its keys: this server's later writes of them wait until 
 conflicts. Atomicity does not depend on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

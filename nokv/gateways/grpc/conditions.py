@@ -1,7 +1,5 @@
 """What the transactions on a directory and on a cluster have in common: their conditions, and their interface."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Transactions on a directory. `write_if` checks their conditions while no process writes, so they cannot conflict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

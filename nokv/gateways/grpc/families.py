@@ -1,7 +1,5 @@
 """Finds the families that requests name. It belongs to one event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tells load balancers whether the database can be read. It belongs to one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

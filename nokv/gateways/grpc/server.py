@@ -1,7 +1,5 @@
 """Serves `DataService` on a port, with roles, limits, health and reflection. One event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

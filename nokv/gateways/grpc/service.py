@@ -4,8 +4,6 @@ Each takes a request, and returns or yields responses or raises a NoKVError. A s
 when the previous one has been taken. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The gRPC status of each error. The service `Data` promises that only UNKNOWN leaves a write's outcome open."""
 
-from __future__ import annotations
-
 import errno
 import os
 

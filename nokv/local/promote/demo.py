@@ -7,8 +7,6 @@ client. Finally it splits the region and changes a key in each half in one trans
 Once the writer has started, any process that is killed from outside is restarted and listed in the summary.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import shlex

@@ -6,8 +6,6 @@ than 1 MiB is split over the keys `path#0000`, `path#0001` and so on. Unreadable
 skipped.
 """
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from collections.abc import Iterator

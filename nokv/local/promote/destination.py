@@ -1,7 +1,5 @@
 """Checks that a running cluster can take a directory, and chooses the stores that get its replicas."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from contextlib import suppress

@@ -7,8 +7,6 @@ difference takes effect, or is refused here with a command that works (docs/refe
 which it has once it has served as a store. `directory` is the folder with the description of the cluster's processes.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Sequence

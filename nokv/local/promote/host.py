@@ -1,7 +1,5 @@
 """The real machine on which a promotion runs. `Host` in `ports.py` describes each method."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Keeps what a promotion compares in the end: the promoted versions, and the replicas in the promoted directory."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ A promotion reads a `LocalCluster` only as a description. Whatever changes its f
 `Host`, so that the simulator can run the same procedure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ The source is the store that serves the promoted directory. The original is the 
 store first started (promotion/original.py).
 """
 
-from __future__ import annotations
-
 import json
 import math
 import operator

@@ -4,8 +4,6 @@ That store is called the *source*, because the cluster's stores copy the data fr
 which covers all keys and has its only replica on the source, is the *seed*.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The record of a demo or migration run, which is saved as summary.json."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator
@@ -107,7 +105,8 @@ class Summary:
 
     def _take_over(self, report: RunReport) -> None:
         self.stages = list(report["stages"])
-        facts = {name: value for name, value in report.items() if name in RunFacts.__annotations__}
+        known = RunFacts.__required_keys__ | RunFacts.__optional_keys__
+        facts = {name: value for name, value in report.items() if name in known}
         self.facts.update(cast(RunFacts, facts))
 
     def achieved(self) -> RunReport:

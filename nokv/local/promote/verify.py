@@ -10,8 +10,6 @@ Stores drop expired values whenever they like, so all leave out the values that 
 still differ because a replica lags, or because that time has passed. A difference counts once neither can explain it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

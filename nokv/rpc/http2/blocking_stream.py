@@ -4,8 +4,6 @@ Use it from one thread at a time; only `hang_up` may be called concurrently. An 
 half sent or half read, so the caller must then close the stream. Anything already sent may have arrived.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

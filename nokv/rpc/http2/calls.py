@@ -8,8 +8,6 @@ The client may go away or reach its deadline at any time. `over` is then set, an
 exception in a service is logged, and the client gets the status UNKNOWN.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

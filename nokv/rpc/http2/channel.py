@@ -7,8 +7,6 @@ A call that the server rejects with GOAWAY or REFUSED_STREAM was not executed (R
 transparently. No other call is ever repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

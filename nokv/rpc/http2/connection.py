@@ -5,8 +5,6 @@ closing the connection. The path that every message takes is compiled, in the ba
 has the fields `core`, `full`, `_transport` and `_checking`. It calls the methods here for the rare cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

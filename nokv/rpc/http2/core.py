@@ -3,8 +3,6 @@
 The state machine itself is compiled, in nokv/_ext/rpc/http2.pyx.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Protocol
 

@@ -7,8 +7,6 @@ The child of a fork gives up its copies of these connections. A server would oth
 parent, and keep what it holds for that client, such as the priority of a transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

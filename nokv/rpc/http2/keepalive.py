@@ -4,8 +4,6 @@
 closed, as the kernel of a paused process does. So a connection's owner polls `is_unreachable` while it waits.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import Any

@@ -1,7 +1,5 @@
 """Encodes and decodes gRPC's HTTP/2 headers: metadata, timeouts and the final status."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import os

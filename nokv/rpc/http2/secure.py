@@ -4,8 +4,6 @@ asyncio's own TLS transport supports any protocol, and costs three times as much
 less, because it consumes input immediately and its output can be written immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

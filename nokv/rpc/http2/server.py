@@ -9,8 +9,6 @@ has three stages: `announce_stop` asks the clients to go elsewhere, `drain` wait
 left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ They mirror grpcio's, so that a data client can start without importing grpcio. 
 channels and generated services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 from typing import Any

@@ -4,8 +4,6 @@ A server with a `Site` recognizes the version by the first bytes of a connection
 in a task, which is cancelled if the client disconnects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 Pure. `records` parses the lines (docs/reference/cli.md), and each of the other modules checks one model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from nokv.errors import UsageError

@@ -9,8 +9,6 @@ before the read was called. It may differ from that only by transfers that overl
 transfer that was lost or applied twice is therefore found by the next read that overlaps few others.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from functools import cached_property
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Finds a short cycle in a directed graph. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count

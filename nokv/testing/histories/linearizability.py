@@ -8,8 +8,6 @@ or never.
     find_violation(history, register_step, initial_state)      # None, or a short explanation
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass

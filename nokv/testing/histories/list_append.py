@@ -18,8 +18,6 @@ constraints form a cycle, no such points exist and the history violates snapshot
 read are examples of such cycles. With `serializable`, the two points coincide.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Hashable
 from dataclasses import dataclass, field

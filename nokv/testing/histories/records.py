@@ -1,7 +1,5 @@
 """Parses a history. Each line of JSON is one operation, with its call and return times, arguments and results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ then enough to compare the intervals of the values (Gibbons and Korach, "Testing
 check searches for an order.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from collections.abc import Hashable, Sequence

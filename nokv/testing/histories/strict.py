@@ -11,8 +11,6 @@ The check is an exact search for an order. It is fast if values are rarely repea
 that is still needed, and places operations without effect as early as possible instead of trying every place.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import dataclass

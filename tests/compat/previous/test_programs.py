@@ -5,8 +5,6 @@ use, peak memory or cache misses fails, unless `ANNOUNCED` lists the case. NOKV_
 releases instead.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

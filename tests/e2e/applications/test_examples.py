@@ -1,7 +1,5 @@
 """Every program in examples/ runs unchanged. test_web_service.py runs the one in examples/shop."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The example of docs/guide/testing.md runs as a user's own tests do."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The recipes and the README's examples run unchanged. Its cluster starts from the directory of its first example."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Small ordinary programs run unchanged on a directory and on a cluster, blocking and with asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The examples and the model test of a directory run unchanged on a cluster with several regions."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import time

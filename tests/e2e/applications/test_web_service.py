@@ -1,7 +1,5 @@
 """The shop in examples/ runs unchanged on a directory and on a cluster, however its processes are started."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -9,8 +9,6 @@ and leaders move. The seed determines the events, but not the scheduling of the 
 partitions and full disks (see helpers/isolated.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

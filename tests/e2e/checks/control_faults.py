@@ -10,8 +10,6 @@ Times exclude stalls of the machine (see tests/support/machine_time.py). A stall
 so an outage is measured from the end of the stall.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -10,8 +10,6 @@ Time limits exclude stalls of the machine (see tests/support/machine_time.py), s
 minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -11,8 +11,6 @@ is a run of its own, because a watcher turns the write leases off. With `--join`
 regions join and are divided all the time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -6,8 +6,6 @@ It creates a cluster of three stores with that many empty regions, waits until i
 each process as a percentage of one core.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import queue

@@ -9,8 +9,6 @@ again, and the region has three full replicas.
 Time limits exclude stalls of the machine (see tests/support/machine_time.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -9,8 +9,6 @@
 After each step, the stores must hold about equal amounts, and a full scan must equal the input.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import tempfile

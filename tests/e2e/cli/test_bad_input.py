@@ -1,7 +1,5 @@
 """Bad input to real commands: one clear error, the right exit code, nothing changed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ again with a user's file, folder or symbolic link under those names. It may refu
 A new feature is covered as soon as a scenario uses it. The same holds for a program's own keys and families.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

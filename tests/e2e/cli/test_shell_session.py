@@ -1,8 +1,6 @@
 """The session of docs/guide/shell.md on a terminal of 60 columns, and then the way back from the cluster that it
 made."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

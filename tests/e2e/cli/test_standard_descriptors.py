@@ -5,8 +5,6 @@ any time. It looks at them after every call of a function, on all threads. A new
 scenario uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

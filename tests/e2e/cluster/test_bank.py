@@ -1,7 +1,5 @@
 """Real clients transfer money while regions change and processes are killed. Every snapshot must have the same sum."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kill -9 and SIGSTOP of the lease holder and of the root leader: service is back within 3 s, nothing is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import median
 

@@ -7,8 +7,6 @@ for an hour. Every 2 s a pod is created, updated or deleted. A compaction every 
 watcher reads everything, and another one never reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

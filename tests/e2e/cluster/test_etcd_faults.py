@@ -1,7 +1,5 @@
 """Three real members of `nokv etcd`: killed, paused, partitioned, and started again on an empty disk."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -3,8 +3,6 @@
 The harness and the command that replays a seed are in tests/e2e/checks/faults.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 `python -m tests.e2e.checks.history` runs it longer.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.counts import count

@@ -4,8 +4,6 @@
 picks randomly from all of these cases.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

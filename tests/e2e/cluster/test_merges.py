@@ -1,7 +1,5 @@
 """Regions merge under a writer while their leaders' stores are killed. Every key must survive and be readable."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

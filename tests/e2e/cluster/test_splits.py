@@ -1,7 +1,5 @@
 """Regions split under a writer while their leaders' stores are killed. Every key must survive and be readable."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small run of `python -m tests.e2e.checks.spread`, in which data is rebalanced as stores join and die."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

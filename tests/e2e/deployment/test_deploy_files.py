@@ -1,7 +1,5 @@
 """The files of examples/deploy: their own tools accept them, and their command lines make a working cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Our servers beside the programs of a real deployment: systemd's socket, nghttp2, nginx and Prometheus."""
 
-from __future__ import annotations
-
 import datetime
 import http.client
 import json

@@ -3,8 +3,6 @@
 Three folders stand for three machines. `systemctl` and `docker run` start the command lines of examples/deploy.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

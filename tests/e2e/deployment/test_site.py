@@ -3,8 +3,6 @@
 Each machine is a network namespace, and sees only the folders that were copied to it, under another path.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

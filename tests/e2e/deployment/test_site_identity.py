@@ -1,7 +1,5 @@
 """A site has one cluster, whatever happens to its machines and folders. Each machine is a loopback address."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

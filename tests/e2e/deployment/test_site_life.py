@@ -1,7 +1,5 @@
 """A site lives through every event in the table of operations.md, beside a program that is never restarted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`nokv cluster install` and the commands beside its unit, under a real systemd."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures that return the address of an empty store of each kind. The tests of a module share the servers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers that run a real etcd for a test and connect to it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

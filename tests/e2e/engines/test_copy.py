@@ -1,7 +1,5 @@
 """`nokv copy` between all kinds of stores, interrupted, and beside other writers."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

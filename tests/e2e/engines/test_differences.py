@@ -1,7 +1,5 @@
 """Behaviour that is specific to etcd:// and tikv://: addresses, limits, logins and failing servers."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import signal

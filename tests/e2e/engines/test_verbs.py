@@ -1,7 +1,5 @@
 """One suite for a directory, our cluster, a real etcd, and TiKV's client package with a stand-in."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It keeps versions and locks in memory, in two regions, and knows only the calls and fields of optimistic transactions.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Our server and a real etcd, side by side."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

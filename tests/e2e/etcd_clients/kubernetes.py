@@ -1,7 +1,5 @@
 """A real Kubernetes control plane on loopback, and typical workloads for it."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Clients for the tests: etcdctl, and JSON over HTTP."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """`nokv etcd` with etcd's own settings: flags, variables, the YAML file, Debian's unit, and kubeadm's flags."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import re

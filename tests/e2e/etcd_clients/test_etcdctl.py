@@ -1,7 +1,5 @@
 """The same etcdctl sessions must print the same text with NoKV and with etcd. `pytest -s` shows them."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Callable

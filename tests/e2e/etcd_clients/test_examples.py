@@ -1,7 +1,5 @@
 """Runs the manual's examples for Python's etcd clients. The comment after a `print` is its expected output."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compares the JSON gateway, and the Lock and Election services behind it, with etcd's."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterator
 from typing import Any

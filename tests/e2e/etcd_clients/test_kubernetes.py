@@ -4,8 +4,6 @@ The quick test replays an API server's requests against NoKV and etcd. The long 
 (conda-forge's kubernetes-server, on PATH), and check that they send no kind of request that the replay lacks.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import queue

@@ -1,7 +1,5 @@
 """The operator pages of the client port, and behaviour that can be tested only on our server."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 from collections.abc import Iterator

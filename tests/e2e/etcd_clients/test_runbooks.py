@@ -1,7 +1,5 @@
 """etcd's standard procedures, with etcd's flags: a restore, a forced new cluster, JWT, and a switch to TLS."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

@@ -1,7 +1,5 @@
 """Moves data from a real etcd to NoKV and back through snapshot files."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

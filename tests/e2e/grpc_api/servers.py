@@ -1,7 +1,5 @@
 """Starts clusters and `nokv grpc` for the tests of the gRPC data API, and connects to them with grpcio."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

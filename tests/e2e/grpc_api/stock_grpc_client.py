@@ -5,8 +5,6 @@
 Prints one JSON object: the status of every method for an empty request, and the results of a few real calls.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

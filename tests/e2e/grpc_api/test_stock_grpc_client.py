@@ -4,8 +4,6 @@ The etcd services are served under etcd's method paths, and are tested with etcd
 `nokv grpc` is tested by the other files of this folder.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

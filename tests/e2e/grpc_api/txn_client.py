@@ -1,7 +1,5 @@
 """A client of the service `TxnKv` that uses only grpcio and generated stubs, and follows the comments of txn.proto."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

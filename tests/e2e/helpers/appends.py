@@ -1,7 +1,5 @@
 """A client of a real cluster that appends to lists in transactions, and records its requests and their results."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

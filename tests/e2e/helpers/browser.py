@@ -1,7 +1,5 @@
 """Headless Chromium for the tests of the dashboard. NOKV_SCREENSHOTS names a folder for their pictures."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Splits and merges the regions of a real cluster, and moves replicas and leaders, while clients use it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -3,8 +3,6 @@
 `call` runs them in this process, because starting an interpreter takes longer than most commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

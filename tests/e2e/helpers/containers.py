@@ -4,8 +4,6 @@ The containers share a bridge that is connected to nothing else, so they can use
 deployment files unchanged. They run this environment's `nokv` instead of an image. This needs root.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

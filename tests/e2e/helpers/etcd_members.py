@@ -1,7 +1,5 @@
 """Real `nokv etcd` processes on loopback, and an asyncio client for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

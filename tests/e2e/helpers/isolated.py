@@ -4,8 +4,6 @@ It runs in its own network and mount namespaces, so it affects nothing else on t
 This requires Linux, root, and the programs unshare, ip and nft.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -3,8 +3,6 @@
 systemd does not run here. A stand-in for `systemctl` records its calls, and `boot` runs the installed unit's command.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

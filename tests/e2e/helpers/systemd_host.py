@@ -5,8 +5,6 @@ The host has its own mounts, processes, loopback network and control group. Its 
 so none of the distribution's services can start.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

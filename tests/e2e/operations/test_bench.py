@@ -1,7 +1,5 @@
 """`nokv bench` on real processes reports every stage, the stages add up, and no key is left behind."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 NOKV_SCREENSHOTS=docs/images pytest -s tests/e2e/operations/test_dashboard.py
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """The dashboard in headless Chromium with canned responses: its states, keyboard use, and cross-site protection."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import replace

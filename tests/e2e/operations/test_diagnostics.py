@@ -1,7 +1,5 @@
 """An operator finds planted trouble in a real cluster with TLS, by its address and with the role `reader`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

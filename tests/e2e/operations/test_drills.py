@@ -1,7 +1,5 @@
 """Every fault on the leading process of every plane, over TLS, and drills that are interrupted."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The commands that the status and the errors suggest work as printed, on a real cluster with TLS."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Real stores are lost while the last one has only an outdated copy of some keys, and nothing of the others."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

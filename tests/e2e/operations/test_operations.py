@@ -1,7 +1,5 @@
 """A local cluster with three of everything and TLS everywhere, run by the commands an operator types."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Every command of docs/guide/operations.md, in the situation that it is for, on real processes with three regions."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

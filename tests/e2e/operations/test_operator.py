@@ -1,7 +1,5 @@
 """An operator handles failures of real processes. The commands' output must be true, and their hints must suffice."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Meta-roots in processes of their own, started and repaired by the commands an operator types."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """After every meta-root is lost, an operator's commands rebuild the cluster metadata from the stores."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

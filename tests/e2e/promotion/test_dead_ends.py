@@ -4,8 +4,6 @@ In each pair the move finishes, or its error names commands, which these tests r
 states, and the directory is saved there. The other clusters then meet these copies, so that few clusters are needed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs the demo while its processes are killed from outside, and interrupts it with Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """An export of a cluster keeps the expiry times of values that were written before its promotion."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

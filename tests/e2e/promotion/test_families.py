@@ -1,7 +1,5 @@
 """A directory with three families becomes a replicated cluster, and every way back to a directory keeps its data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

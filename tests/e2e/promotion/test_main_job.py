@@ -1,7 +1,5 @@
 """The main job with real processes, real sockets and kill -9, on a small input."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A move with a topology file and TLS, on four loopback hosts, while the command and a target are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The promotion of a directory that is larger than a part, with real processes."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The local cluster of a private directory refuses other users, and its owner needs no option to use it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

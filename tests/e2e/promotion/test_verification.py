@@ -1,7 +1,5 @@
 """A local promotion resumes, accepts writes and expiry, and notices a lost key without stopping its cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """From a cluster back to a directory that `nokv.open` opens."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

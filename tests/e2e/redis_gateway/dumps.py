@@ -1,7 +1,5 @@
 """Helpers that start a real Redis, fill it with data in every encoding, and read all of that data back."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Writers whose work can be checked after a crash."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Ordinary redis-py programs. They contain nothing specific to NoKV."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import redis

@@ -1,7 +1,5 @@
 """One suite for a directory and a cluster, plus tests of cluster features. The cluster is a promoted directory."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Which keys `maxmemory` evicts, and how the gateways of a cluster keep one limit together."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

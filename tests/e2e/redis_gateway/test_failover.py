@@ -1,7 +1,5 @@
 """Clients of Sentinel find a live gateway when theirs dies, hangs or loses its cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

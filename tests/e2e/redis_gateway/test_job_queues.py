@@ -1,7 +1,5 @@
 """Celery and BullMQ reach two gateways of one cluster through a load balancer, and one gateway is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import hashlib

@@ -1,7 +1,5 @@
 """`nokv redis import` and `export`, with the redis-server that is first on the PATH at both ends."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import itertools

@@ -1,7 +1,5 @@
 """The gateway as a process: its options, login, TLS, and limits on the resources that a client can use."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -11,8 +11,6 @@ plans       No region is split or merged before the meta-root log has the plan.
 `checked_commits` also checks the invariants of each commit of a client, when that commit ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import combinations, pairwise

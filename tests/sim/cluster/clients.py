@@ -9,8 +9,6 @@ ordered    Every kind of operation on the same keys (ordered.py). The history is
 The keys of the workloads are interleaved, so that every region boundary divides all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -10,8 +10,6 @@ large     One transaction takes longer than its timeout and than the ttl of its 
 The sizes at which the product changes its ways are tiny here, so that a few keys reach them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

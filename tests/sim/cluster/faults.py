@@ -1,7 +1,5 @@
 """The faults of a simulated cluster. The seed decides which kinds a schedule has and when they occur."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -19,8 +19,6 @@ The checks are:
 - If nothing is lost, the procedure ends, and the survivor keeps no data outside of its replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -13,8 +13,6 @@ A client leaves at a random request: its links are cut, or its process is paused
 arrives. A request may also be delayed by a proxy, and arrive long after its connection has broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -15,8 +15,6 @@ The status is the product's own, and is checked in both directions. If it is hea
 must succeed. At the end all faults are healed, and within SOUND_S it must be healthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, TypeGuard

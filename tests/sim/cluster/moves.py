@@ -9,8 +9,6 @@ is requested at that stage, and which members miss the leader's last messages. T
 - No acknowledged write is lost, except in a recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A mutant replaces a few functions of the product while one schedule runs. Each b
 splits, reads or recovery depend.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A simulated store process. It runs a real `StoreNode` over simulated ports, and keeps its disk across restarts."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ It sends each request to the leader's store, using the same calls as `nokv regio
 a failure: a later change simply tries again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -3,8 +3,6 @@
 The simulator and the test with real processes share this workload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -7,8 +7,6 @@ middle of this a store fails, with the only replica of a region. The other keys 
 The ledger (ledger.py) checks that every transaction is whole. In the end no lock and no outcome may be left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

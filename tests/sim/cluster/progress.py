@@ -17,8 +17,6 @@ the queue (nokv/api/fair_queue.py).
 The ledger (ledger.py) checks meanwhile that each call takes effect once, and that the commits are serializable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ slots     puts, gets and range deletes on two keys in different regions: each ke
 tenants   a family is created, written and dropped: it never shows keys of an earlier one, and old handles are refused
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

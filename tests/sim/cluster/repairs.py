@@ -11,8 +11,6 @@ store. Finally a careful operator follows the manual. The checks are:
 - The status is healthy in the end, and the leaders agree with the rooted log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A simulated cluster without faults, for scripts that decide what happens to each message of a client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

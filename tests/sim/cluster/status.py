@@ -1,7 +1,5 @@
 """Runs `nokv cluster status` in a simulated cluster: the product's own collection and judgement, on other channels."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Unpack

@@ -5,8 +5,6 @@ and arrives late if the link recovers soon enough. Otherwise the connection brea
 can reach each other again. A write can therefore arrive long after its client has given up on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 The regions meet at the key "m". Messages take a fixed time, and the client's pauses have no jitter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@
 - A cluster that is restored from a snapshot refuses every position of the first one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

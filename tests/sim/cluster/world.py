@@ -13,8 +13,6 @@ A run has three phases:
              replicas running, and the meta-root must agree with the leaders.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -8,8 +8,6 @@ tails            Tokens never decrease, and no event is skipped.
 routes           A route matches the log at the revision that it names, and is as fresh as requested.
 """
 
-from __future__ import annotations
-
 import bisect
 import zlib
 from collections.abc import Sequence

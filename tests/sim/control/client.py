@@ -1,7 +1,5 @@
 """The clients of a simulated control plane. They send requests through the real clients and check every response."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Only one member at a time loses data, and only while all three vote, because Raf
 restored only when the others know of a later incarnation, because until then it looks like the disk after a power cut.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from contextlib import suppress

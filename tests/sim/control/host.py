@@ -10,8 +10,6 @@ which asyncio passes on to callbacks, tasks and timers. A life can be:
     paused  Its callbacks are held, and run in order when it resumes. Its clocks keep running, as with SIGSTOP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

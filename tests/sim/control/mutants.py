@@ -8,8 +8,6 @@ allocators, the log or the tail depend. Two rules have no mutant here, because a
 - A barrier asks a quorum. A leader also steps down within an election timeout. The Raft simulator plants this bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

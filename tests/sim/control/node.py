@@ -1,7 +1,5 @@
 """The restartable processes of a simulated control plane, which run real servers over simulated ports."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -13,8 +13,6 @@ A call can suffer these faults:
     reset     The server dies. Open calls end with UNAVAILABLE or get no response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

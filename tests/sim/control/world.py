@@ -9,8 +9,6 @@ some schedules, one coordinator. These stay dead, cut off or stopped, and servic
 Then they heal too, and within LIVENESS_S every view must agree with the log.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import zlib

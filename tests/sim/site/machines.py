@@ -4,8 +4,6 @@ A machine runs the real servers. Like the systemd unit, it restarts those that e
 about the cluster, and switches itself off once it has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -1,7 +1,5 @@
 """Bugs in the procedures and in the status, which the simulator of a site must find."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from nokv.admin.maintenance import health

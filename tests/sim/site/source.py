@@ -4,8 +4,6 @@ If the directory moves into the site, that computer has only the directory's sto
 that cluster's processes are the servers of the site's machines, and the directory is on the disk of the first one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

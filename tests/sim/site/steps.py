@@ -4,8 +4,6 @@ A step is a call of a server, or a change of a process or a folder. The interrup
 the change has been made, and before the command has learned of its outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -13,8 +13,6 @@ From the state that this reaches, the operator does only what `nokv status` and 
 - A healthy site survives the loss of any one machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -11,8 +11,6 @@ A Python constant needs no support from the product. A compiled one is a 64-bit 
 lists in a dict called `_KNOBS`. Python processes that start inside the block get the same values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

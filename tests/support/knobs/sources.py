@@ -1,7 +1,5 @@
 """Reads the product's source to find the copies of a constant, and the uses that a new value would not reach."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

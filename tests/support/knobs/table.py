@@ -4,8 +4,6 @@ The product must give the same answers with each of these values, in any combina
 Limits at which the product refuses a request, and numbers of a format, are therefore not listed.
 """
 
-from __future__ import annotations
-
 Table = dict[str, tuple[float, ...]]
 
 NEVER = 1 << 40

@@ -1,7 +1,5 @@
 """`nokv.aio` returns the same results as the engine, never blocks the loop, and handles cancellation and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """An iterator of `nokv.aio` reads ahead, and still behaves like the blocking one."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

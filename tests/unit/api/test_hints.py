@@ -1,7 +1,5 @@
 """A hint keeps its condition and gets the right options, wherever it is printed."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import shlex

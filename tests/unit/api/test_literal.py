@@ -1,7 +1,5 @@
 """Tests of the syntax for bytes: printed values can be parsed back, and contain no control characters."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

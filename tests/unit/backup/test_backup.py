@@ -1,7 +1,5 @@
 """Backups of a directory are atomic, store only changes, and need only plain writes in the repository."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """`nokv migrate collapse` on the directory of a stopped store gives what a client of its cluster would have read."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`nokv.Cache` and its Django backend."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

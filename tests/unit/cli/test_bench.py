@@ -1,7 +1,5 @@
 """`nokv bench` prints every row, leaves nothing behind and overwrites nothing."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

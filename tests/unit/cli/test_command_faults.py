@@ -1,7 +1,5 @@
 """Failed runs, hints, control characters and ambiguous input, as a user of the commands meets them."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

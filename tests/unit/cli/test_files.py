@@ -1,7 +1,5 @@
 """`nokv wal dump`, `manifest show`, `sst show` and `blob show` print file contents, and locate damage by offset."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

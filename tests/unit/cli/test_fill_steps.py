@@ -1,7 +1,5 @@
 """The steps that `region recover --recreate-empty` prints copy only lost keys, because an import overwrites values."""
 
-from __future__ import annotations
-
 import pytest
 
 import nokv

@@ -1,7 +1,5 @@
 """Importing a LevelDB directory copies all its data and does not change it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

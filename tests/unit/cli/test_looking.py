@@ -1,7 +1,5 @@
 """explain, doctor, watch, top, completion and man pages; and tables on a narrow terminal."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

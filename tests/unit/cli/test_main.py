@@ -1,7 +1,5 @@
 """Conventions of the command line: help for every command, exit codes, one clear error, and no traceback."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Rows and tables as they are printed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Long commands show a total and the time left on a terminal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that can lose data have an accurate dry run, and do nothing until the user confirms by name."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

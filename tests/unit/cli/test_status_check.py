@@ -1,7 +1,5 @@
 """`nokv status --check` fails unless the cluster and its backups are healthy."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Output for operators: short lines for regions and peers, and a store's state at its start and now."""
 
-from __future__ import annotations
-
 from nokv.admin.maintenance.messages import message_values
 from nokv.cli.commands.cluster.execution import _text
 from nokv.cli.commands.cluster.root import _compact

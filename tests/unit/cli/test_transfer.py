@@ -1,7 +1,5 @@
 """The import, export, check and repair commands, including round trips of arbitrary bytes."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

@@ -3,8 +3,6 @@
 It does not replicate. All stores share one dict, so any of them can be made the leader at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any

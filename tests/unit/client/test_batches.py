@@ -1,7 +1,5 @@
 """Calls that begin in the same loop iteration share a group, but succeed, fail and are cancelled independently."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncIterator

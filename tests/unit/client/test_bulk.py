@@ -1,7 +1,5 @@
 """Calls that move many keys: their memory, their deadlines, and what their errors say."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The client against a fake cluster over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Single calls of the blocking client, which use their own connection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The examples of docs/guide/client.md, run in order against a real cluster."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

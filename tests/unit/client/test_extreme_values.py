@@ -1,7 +1,5 @@
 """A request that decodes but holds an extreme or inconsistent value is answered, and the stores go on serving."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """A failed call raises the same error in the blocking client and the asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

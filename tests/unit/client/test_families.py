@@ -1,7 +1,5 @@
 """One program uses families through the public API, on a directory and on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Follower reads in the client: which stores are asked, and the fallback to the leader after any problem."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

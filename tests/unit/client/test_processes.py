@@ -1,7 +1,5 @@
 """Clients across threads, forks and event loops that end."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """The cost of each kind of call in requests, timestamps, log entries and syncs, on real stores in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

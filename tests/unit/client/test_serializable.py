@@ -1,7 +1,5 @@
 """Transactions check what they have only read. The real client and stores, in the simulator's virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle

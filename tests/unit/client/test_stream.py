@@ -1,7 +1,5 @@
 """One stream between the client's transport and the store's service, over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A busy client gets its timestamps on a stream. These tests run real coordinators in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

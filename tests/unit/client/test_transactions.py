@@ -1,7 +1,5 @@
 """Transactions over several regions: order of steps, conflicts, dead clients, lost answers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values in pieces agree with a dict of bytes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

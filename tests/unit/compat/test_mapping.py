@@ -1,7 +1,5 @@
 """The database as a `MutableMapping` beside a dict, and under `shelve`."""
 
-from __future__ import annotations
-
 import shelve
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 `test_order_beside_plyvel.py` compares with plyvel itself.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Random programs with comparators give the same results here and in plyvel. Hypothesis shrinks any difference."""
 
-from __future__ import annotations
-
 import tempfile
 from typing import Any
 

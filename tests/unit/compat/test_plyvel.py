@@ -3,8 +3,6 @@
 Where ours differs from plyvel 1.5.1 on purpose, a `test_quirk_*` pins both answers.
 """
 
-from __future__ import annotations
-
 import array
 import copy
 import os

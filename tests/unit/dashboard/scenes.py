@@ -1,7 +1,5 @@
 """Canned facts about a cluster, and a real dashboard server that shows them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

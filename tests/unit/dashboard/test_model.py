@@ -1,7 +1,5 @@
 """The data that the page receives, for constructed facts about a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace

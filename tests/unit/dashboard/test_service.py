@@ -1,7 +1,5 @@
 """The access checks of the dashboard's routes."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

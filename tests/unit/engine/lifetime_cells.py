@@ -3,8 +3,6 @@
 It prints a line for each operation, and dies if one neither returns nor raises a typed error.
 """
 
-from __future__ import annotations
-
 import copy
 import faulthandler
 import gc

@@ -1,7 +1,5 @@
 """A database on files in memory, whose clock and background steps move only when the test says so."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import nokv

@@ -1,7 +1,5 @@
 """The hints that `nokv.open` gives for a path without a database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies of a directory that are made with ordinary file tools."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each misuse raises a typed one-line error with a hint and changes nothing on disk. Commands print no traceback."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

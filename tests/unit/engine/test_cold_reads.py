@@ -1,7 +1,5 @@
 """Reads of data that is not in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

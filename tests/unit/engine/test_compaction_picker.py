@@ -1,7 +1,5 @@
 """The picker's decisions, one line each. Tables are written number:smallest-largest*megabytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.engine.compaction.cleanup import pick_for_seeks

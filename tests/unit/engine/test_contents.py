@@ -1,7 +1,5 @@
 """Directories of other databases, and foreign files in our directories, are left unchanged."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

@@ -5,8 +5,6 @@ The tests count stored entries and the entries that reads step over (`DB.passed`
 See "What each method costs" in docs/reference/engine.md.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator

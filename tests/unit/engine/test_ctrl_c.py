@@ -4,8 +4,6 @@ The signal is sent from inside one of the engine's file operations, on whichever
 points can be counted and chosen by a seed. Python then raises KeyboardInterrupt on the main thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The public interface of the database: methods, errors with hints, modes, durability, failures and threads."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """delete_range and compact(start, end): one record hides any number of keys, at every level."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The examples of docs/guide/engine.md run in order, and the manual has every option and its default."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

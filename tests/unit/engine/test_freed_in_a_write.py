@@ -1,7 +1,5 @@
 """Freeing a memtable or a segment lets other threads run, so a write must not do it after choosing its position."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tables that are mostly garbage are compacted even if no level exceeds its limit, and never repeatedly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest import mock

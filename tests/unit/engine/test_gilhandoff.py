@@ -1,7 +1,5 @@
 """A busy writer hands the GIL to background threads, so that they never wait for CPython's switch interval."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

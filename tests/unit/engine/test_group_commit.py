@@ -1,7 +1,5 @@
 """Group commit: writers that wait for the disk share syncs, and no write is acknowledged before it is durable."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

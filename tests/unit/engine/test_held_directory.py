@@ -4,8 +4,6 @@ Users change the working directory, move a database aside and create a new one a
 directory that is in use. No file may ever be written to a directory that was not opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests of inspecting the files of a directory through the library, without the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A signal handler runs on the thread that it interrupts, which may be inside a call on the same database."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The background sync of durability="interval", and how it is stopped."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

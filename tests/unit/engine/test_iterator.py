@@ -1,7 +1,5 @@
 """An iterator against a sorted list: any mix of moves over memtables and tables, with deletes and overwrites."""
 
-from __future__ import annotations
-
 import bisect
 import random
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each row of the matrix runs in a process of its own (lifetime_cells.py).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Exports that link tables as they are, against a dict, and the refusal of such tables where they could be hidden."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A bulk load lets level 0 grow, and everything else keeps it small."""
 
-from __future__ import annotations
-
 import shutil
 from random import Random
 

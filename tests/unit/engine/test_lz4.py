@@ -1,7 +1,5 @@
 """The LZ4 block codec, and the LZ77 codec of long values: round trips, and no out-of-bounds access on any input."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The manifest's format: round trips, errors that locate damage, and torn tails as ordinary crashes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

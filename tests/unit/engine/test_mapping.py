@@ -1,7 +1,5 @@
 """Databases, families and snapshots as mappings give the same results as a dict, using one scan of one view."""
 
-from __future__ import annotations
-
 import collections.abc
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """The compiled memtable against a dict of version lists."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import random

@@ -1,7 +1,5 @@
 """While the system cannot start threads, calls that need one raise an error. They work again once it can."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Opening and closing a small database leaves nothing behind, however often."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

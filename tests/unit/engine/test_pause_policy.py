@@ -1,7 +1,5 @@
 """Writers are slowed down in small steps. These tests cover the pure rule and its effect on a writer."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

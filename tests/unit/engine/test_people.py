@@ -4,8 +4,6 @@ An open must return the right data, or raise an error that names the file and th
 silently.
 """
 
-from __future__ import annotations
-
 import errno
 import gzip
 import re

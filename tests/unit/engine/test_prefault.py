@@ -1,7 +1,5 @@
 """The thread that faults memory in ahead of the writer: which pages it may touch, and when it must release them."""
 
-from __future__ import annotations
-
 import gc
 import mmap
 import os

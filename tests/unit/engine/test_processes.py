@@ -1,7 +1,5 @@
 """Databases across forks, interpreter exit and a missing close."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """put_many encodes plain lists directly into the log. Other inputs give the same result or are refused as a whole."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -3,8 +3,6 @@
 See docs/internals/formats/sst.md.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

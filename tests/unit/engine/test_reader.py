@@ -1,7 +1,5 @@
 """A read-only handle beside a writer sees ever longer prefixes of the history, and writes nothing."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

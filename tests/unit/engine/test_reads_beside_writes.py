@@ -4,8 +4,6 @@ The caller's own code (an iterable of keys, a clock, a bound with its own compar
 may any thread that is scheduled at that point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

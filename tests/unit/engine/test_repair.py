@@ -1,7 +1,5 @@
 """Checkpoint, check, repair, destroy: on real directories, and crashing at every operation."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes that die during a compaction, and outside changes to the directory before it is opened again."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import shutil

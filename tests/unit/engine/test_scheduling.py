@@ -1,7 +1,5 @@
 """How background work competes with other threads for a processor."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compares seeks and short scans over many tables and memtables with a sorted dict, covering every search path."""
 
-from __future__ import annotations
-
 import bisect
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The flag that a paced writer waits for. Setting it ends a wait, an earlier set does not, and waits time out."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """`db.stats()` counts operations accurately, and every number has a valid Prometheus name."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator

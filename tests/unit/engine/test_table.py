@@ -1,7 +1,5 @@
 """Tables, versions of a directory and merging cursors against the obvious model: a sorted list of versions."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import itertools

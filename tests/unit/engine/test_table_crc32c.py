@@ -1,7 +1,5 @@
 """Our CRC-32C against published vectors and another implementation."""
 
-from __future__ import annotations
-
 import google_crc32c
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """A table's filter and index are checked on first use. These tests cover when, how often, and the effect of damage."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Transactions: isolation, conflicts that are real and no others, retries, and serializability against brute force."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -1,7 +1,5 @@
 """The pending writes of a transaction: scans against a dict, their cost, counters, and commits that need no Python."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

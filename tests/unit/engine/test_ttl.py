@@ -1,7 +1,5 @@
 """An expired value is absent from every read from its expiry time on, and a compaction removes it."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Typed keys and values on every kind of handle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Value files, which hold large values outside the tables: garbage collection, damage, and the tools that use them."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """VersionSet on a disk that loses unsynced data: flush, compaction, ingest, export, and crashes at any point."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import itertools

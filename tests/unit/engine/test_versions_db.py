@@ -1,7 +1,5 @@
 """Export, ingest, link, compact and verify through `nokv.open`, on the real file system."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

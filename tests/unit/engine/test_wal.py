@@ -1,7 +1,5 @@
 """The write-ahead log: comparison with a list, shared record types, damage, retention and syncs."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import mmap

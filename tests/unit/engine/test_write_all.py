@@ -1,7 +1,5 @@
 """Complete writes that a signal interrupts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """How long a writer waits when compaction has fallen behind."""
 
-from __future__ import annotations
-
 import threading
 from random import Random
 

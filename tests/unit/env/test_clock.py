@@ -1,7 +1,5 @@
 """The clock of read leases."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Steps that a signal handler's exception must not interrupt halfway."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

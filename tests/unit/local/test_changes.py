@@ -1,7 +1,5 @@
 """The decisions of `cluster add` and `cluster replace`, against a cluster in which no new machine ever joins."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path

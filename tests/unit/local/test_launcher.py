@@ -1,7 +1,5 @@
 """The servers of a local cluster are forks of one process, and yet like those that are started one by one."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`nokv cluster init` writes the folders of machines, and `nokv cluster up` plans their processes at every start."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """The summary of a run lists every stage in order with its outcome, even when a stage fails."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

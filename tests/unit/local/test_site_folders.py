@@ -1,7 +1,5 @@
 """The folders of a site belong to one cluster, only the first machines found it, and their units make no other."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A dead process is restarted and the interrupted operation is repeated. One killed on purpose stays down."""
 
-from __future__ import annotations
-
 import shutil
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor

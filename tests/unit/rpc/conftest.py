@@ -1,7 +1,5 @@
 """Valid and invalid certificates for the TLS tests, created once per session."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An address means the same for every server, and two servers never share one, however they spell it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Tests of a streaming call on its own socket, against our server and grpcio's, with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

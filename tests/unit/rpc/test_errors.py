@@ -1,7 +1,5 @@
 """Pin the error table and the enum numbers, which processes of consecutive releases exchange."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests of our HTTP/2 client and server, against grpcio's and against each other."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests of which input an HTTP/2 connection accepts and which input closes it."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

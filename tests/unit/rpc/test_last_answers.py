@@ -1,7 +1,5 @@
 """A client still receives what a server sent before it closed the connection, even if the client's next write fails."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """The compiled codec of the data path agrees with the generated protobuf classes, for every field that they have."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every call of every service, with a certificate of every role, compared with docs/internals/server_design.md."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import pkgutil

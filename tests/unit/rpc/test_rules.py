@@ -2,8 +2,6 @@
 settings, compression.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import socket

@@ -1,7 +1,5 @@
 """Tests of the TLS layer over an in-memory transport."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

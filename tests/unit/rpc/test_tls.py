@@ -1,7 +1,5 @@
 """Tests of which TLS peers accept each other, on real sockets with real certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import shutil

@@ -1,7 +1,5 @@
 """Tests of `--tls-dir` files in the forms in which editors, shells and Windows save them."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests of unary methods that are served by a plain callback, called from grpcio's client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of plain HTTP on a gRPC port, with curl and with raw sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A partition lets nothing through in either direction, on both event loops that servers use."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Long work on an event loop leaves it idle now and then, because only then do other threads surely get the GIL."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import takewhile
 

@@ -4,8 +4,6 @@ The tests hide the page cache, so that a table that has just been written or ope
 read has touched it. They stall the thread that takes over such a read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

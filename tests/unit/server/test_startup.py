@@ -1,7 +1,5 @@
 """Tests of server startup: options from files and variables, addresses, directories, mounted certificates, metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import os

@@ -1,7 +1,5 @@
 """Tests of the shell against a fake coordinator and store behind real gRPC, with and without a terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

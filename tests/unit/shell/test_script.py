@@ -1,7 +1,5 @@
 """Tests of shell scripts in the encodings that people use, read from a file and from standard input."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the shell without a terminal: parsing, help, reads and writes, output formats and unsafe bytes."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

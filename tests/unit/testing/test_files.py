@@ -1,7 +1,5 @@
 """Conformance tests for every `Files` implementation, followed by tests specific to `CrashFiles` and `FaultFiles`."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

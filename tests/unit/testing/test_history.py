@@ -1,7 +1,5 @@
 """Tests of the register history checker: the histories that it accepts, and planted bugs that it must detect."""
 
-from __future__ import annotations
-
 import itertools
 
 from nokv.testing.history import Call, History

@@ -1,7 +1,5 @@
 """The simulated event loop runs nothing that is due after the time that it was given."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.testing.network import SimLoop

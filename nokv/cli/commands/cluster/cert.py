@@ -1,7 +1,5 @@
 """`nokv cert init | issue`: create certificates for a cluster that has no certificate authority of its own."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """`nokv check-history`: check whether a correct database could have produced a recorded history."""
 
-from __future__ import annotations
-
 import click
 
 from nokv.cli.output import counted, emit, output_option

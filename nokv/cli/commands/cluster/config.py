@@ -1,7 +1,5 @@
 """`nokv config check | show`: validate and print a topology file."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

@@ -1,7 +1,5 @@
 """`nokv lease`, also spelled `nokv coordinator status`: the status that each coordinator reports."""
 
-from __future__ import annotations
-
 import click
 
 from nokv.admin.maintenance.reports import CoordinatorStatus, Leases

@@ -8,8 +8,6 @@ is named in a warning, and the command fails only after it has printed the other
 it gets an empty report that says why.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import os

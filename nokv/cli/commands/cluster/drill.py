@@ -1,7 +1,5 @@
 """`nokv cluster drill`: inject a fault into one process of a local cluster, and check how the cluster reacts."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """`nokv execution`: a store's latest requests, its region changes, and its state after the last restart."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

@@ -12,8 +12,6 @@ A *seed* is a standalone directory that becomes store-1 of a new cluster, which 
 the systemd service that runs a machine's folder. Throughout, `given` has the options that the command line has set.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os

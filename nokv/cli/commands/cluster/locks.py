@@ -1,7 +1,5 @@
 """`nokv region locks`: the keys that transactions have locked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`nokv cluster install | reset`: commands that run on one machine of a site, with its folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`nokv cluster recover`: continue on one machine of a site, once the user has confirmed the plan."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

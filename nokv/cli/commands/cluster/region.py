@@ -1,7 +1,5 @@
 """`nokv region show | split | merge | move | replicate | check`: inspect and change regions."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

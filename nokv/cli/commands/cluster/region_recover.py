@@ -5,8 +5,6 @@ keeps and loses, and acts only on the plan that the operator has confirmed. `nok
 the procedure.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

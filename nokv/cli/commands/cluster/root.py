@@ -6,8 +6,6 @@ The meta-root keeps the cluster's metadata as a log of events, and its state is 
 member. None of the commands here changes anything; `root_member.py` and `root_recover.py` have those that do.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """`nokv root member list | add | replace | remove`: change the members of the meta-root."""
 
-from __future__ import annotations
-
 import click
 
 from nokv.admin.maintenance.reports import RootMembers

@@ -1,7 +1,5 @@
 """`nokv root recover`: revive the meta-root after it has lost its majority, once the user has confirmed a plan."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

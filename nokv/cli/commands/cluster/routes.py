@@ -1,7 +1,5 @@
 """`nokv regions`: list the regions of a cluster, or those in one store's directory."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

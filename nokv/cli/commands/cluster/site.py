@@ -4,8 +4,6 @@ A *site* is the directory with these folders and the list of the machines (`nokv
 in that list, and its number is the id of its processes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

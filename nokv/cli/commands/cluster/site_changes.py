@@ -1,7 +1,5 @@
 """`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

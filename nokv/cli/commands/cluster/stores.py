@@ -1,7 +1,5 @@
 """`nokv stores` lists the stores of a cluster, and `nokv store drain | replace | remove` take one out of service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

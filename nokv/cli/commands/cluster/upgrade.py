@@ -1,7 +1,5 @@
 """`nokv upgrade status | prepare | restart | enable`: replace the processes of a cluster while it serves."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

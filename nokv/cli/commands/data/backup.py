@@ -5,8 +5,6 @@ reads and writes it, and this module checks the options and formats the results.
 stores the changes between backups. `digest` is here because it shows whether a restored copy equals its original.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`nokv backup follow`: keep storing the changes of a directory or a cluster, until a signal arrives."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -3,8 +3,6 @@
 The benchmarks in the repository's `bench/` compare NoKV with other engines.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

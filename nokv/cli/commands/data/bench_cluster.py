@@ -10,8 +10,6 @@ The stages add up to the latency that the caller saw. In each stage, either a th
 waiting for a disk, another process or the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ needs --replace and a confirmation for those. When FROM is a server, a marker re
 interrupted copy resumes at that timestamp, because at a newer one the keys that it has written might look like losses.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any

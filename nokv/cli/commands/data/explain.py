@@ -1,7 +1,5 @@
 """`nokv explain get`: trace one read and time each of its stages."""
 
-from __future__ import annotations
-
 from time import perf_counter_ns
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`nokv export`: write the keys and values of a directory or a cluster to a file that `nokv import` reads back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import BinaryIO, cast
 

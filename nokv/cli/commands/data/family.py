@@ -1,7 +1,5 @@
 """`nokv family create | drop`: add a column family to a directory or a cluster, or delete one."""
 
-from __future__ import annotations
-
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name

@@ -8,8 +8,6 @@ key was not found. In a pipe, `get` prints the stored bytes and `del` prints not
 it has no default limit, and its values are not shortened.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import re
 import sys

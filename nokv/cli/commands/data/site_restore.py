@@ -1,7 +1,5 @@
 """`nokv cluster restore`: bring a backup into a new site, by way of a directory."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

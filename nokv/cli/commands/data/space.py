@@ -1,7 +1,5 @@
 """`nokv families | du`: the keys and bytes of each family, and of the prefixes in it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

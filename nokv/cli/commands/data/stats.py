@@ -1,7 +1,5 @@
 """`nokv stats`: counters and sizes of a directory or of running processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`nokv status`: a short summary of a directory or of a cluster's health."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import timedelta

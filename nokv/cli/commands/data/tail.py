@@ -1,7 +1,5 @@
 """`nokv tail`: print the changes of keys as they happen."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

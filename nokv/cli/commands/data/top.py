@@ -1,7 +1,5 @@
 """`nokv top`: a live view of a cluster or a directory."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter, deque

@@ -11,8 +11,6 @@ A dry run has `_DryRun` in the place of the target. A foreign source is the dire
 RocksDB.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -4,8 +4,6 @@ A step is one line of the input, such as `put KEY VALUE`. It is split into words
 becomes a `TxnOperation` afterwards, because the stored keys decide whether a word is text or a typed value.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`nokv wal dump`, `manifest show`, `sst show` and `blob show`: print the contents of a directory's files."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -8,8 +8,6 @@ stores. Each step can be interrupted and repeated, so it passes its own command 
 back.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`nokv migrate rollback | collapse`: turn a cluster back into a directory that `nokv.open` can open."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`nokv migrate guide`: an interactive promotion on this machine, which asks before it changes anything."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager

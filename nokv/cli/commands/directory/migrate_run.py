@@ -1,7 +1,5 @@
 """`nokv migrate run`: a whole promotion, on this machine or into a running cluster, with a summary."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -3,8 +3,6 @@
 A rollout is a change of the region's replicas, whose progress is recorded in the promoted directory.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`nokv check | repair`: verify a directory, and salvage a damaged one."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from functools import partial

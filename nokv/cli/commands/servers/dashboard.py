@@ -1,7 +1,5 @@
 """`nokv dashboard`: serve a live web page about a cluster."""
 
-from __future__ import annotations
-
 import getpass
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`nokv grpc`: serve a directory or a cluster to gRPC clients in any language."""
 
-from __future__ import annotations
-
 from importlib import resources
 from typing import TYPE_CHECKING, Any, cast
 

@@ -6,8 +6,6 @@ existing deployment. The two cannot be mixed. Click parses only our own options:
 and `etcd_settings.py` turns them into the configuration.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from functools import partial

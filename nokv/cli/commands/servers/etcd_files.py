@@ -1,7 +1,5 @@
 """`nokv etcd import | export`: convert between a member's directory and an etcd snapshot file."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ A setting is implemented, ignored with one log line, or refused. It is ignored o
 safe and no less secure than the operator asked for. `etcd_settings.py` turns the implemented ones into a configuration.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Turns etcd's settings (`etcd_flags.py`) into the configuration of a member."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from pathlib import Path

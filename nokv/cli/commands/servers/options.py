@@ -1,7 +1,5 @@
 """The options that several server commands have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -10,8 +10,6 @@ server's configuration. A coroutine then connects the server to the real network
 Both import the server's package late, so that no process pays for the code of the other two.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

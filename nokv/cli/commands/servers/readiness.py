@@ -4,8 +4,6 @@ The plain page counts only the problems of this coordinator. If it counted those
 would make every coordinator unready, and a rolling restart could not go on. /readyz?cluster counts them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`nokv redis`, also installed as `nokv-redis`: serve a directory or a cluster to clients of Redis."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -7,8 +7,6 @@ transactions, because the data may be larger than memory. A running Redis is cop
 An export reads one snapshot. It writes the keys as a file, or sends them to a running Redis with RESTORE.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

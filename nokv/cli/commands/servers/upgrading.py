@@ -4,8 +4,6 @@ Neither it nor a store serves until the cluster has the newest format (nokv/admi
 in the background, until it succeeds or meets a process that is too old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

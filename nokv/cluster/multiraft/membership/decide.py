@@ -17,8 +17,6 @@ directory with a lower number is an old copy. A copy that is newer than everythi
 cannot be recognised: its content is the same as after a power cut, and then the member must vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -6,8 +6,6 @@
 decide.py explains how they reveal a copy. Owners, modes, times and inode numbers play no part.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, replace
 from typing import Any

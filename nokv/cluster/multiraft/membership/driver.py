@@ -10,8 +10,6 @@ An *incarnation* is a number that a member raises at each start and once a minut
 directory with a lower number is an old copy (decide.py).
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Collection, Sequence

@@ -5,8 +5,6 @@ membership. For a member that has lost its disk, this gives three changes: its o
 added as a learner, and the learner becomes a voter once it has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from nokv.cluster.raft.confchange import ConfChangeKind, SingleChange

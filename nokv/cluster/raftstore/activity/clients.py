@@ -1,7 +1,5 @@
 """Remembers the clients of a store's locks and watchers, which the stored records do not name. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from nokv._ext.cluster.lockclients import LockClients

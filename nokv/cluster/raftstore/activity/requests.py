@@ -6,8 +6,6 @@ A *sample* counts the keys of all requests while one `nokv hot` runs (sample.py)
 transaction, such as a prewrite.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A *step* is one command of a transaction, such as a prewrite. All other requests are plain reads or writes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

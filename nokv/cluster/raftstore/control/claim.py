@@ -12,8 +12,6 @@ It is also `done` when the truth has recorded the start. A renewal goes back fro
 nothing goes back to the first: a process that loses its claim ends.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

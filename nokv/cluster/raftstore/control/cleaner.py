@@ -4,8 +4,6 @@ Every replica that ends leaves its data behind (data/outdated.py), and this is t
 without a replacement in the same directory. plans/handover.py has the rule. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -6,8 +6,6 @@ either. If no store reaches a coordinator, moving would not help. So a leadershi
 clearly later timestamp, which also keeps it from moving in circles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

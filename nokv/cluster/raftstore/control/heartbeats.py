@@ -7,8 +7,6 @@ Only the *leaseholder*, the coordinator that runs the timestamp oracle (TSO), an
 coordinator's collection of reports in memory, which gets a new id when they are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

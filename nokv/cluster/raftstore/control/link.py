@@ -7,8 +7,6 @@ The *claim* establishes that this process is the only one with its store id, and
 start of the store (claim.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv.cluster.control import StoreReport

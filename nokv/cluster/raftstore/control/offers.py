@@ -5,8 +5,6 @@ a majority of it has returned and elected a leader. A replica without a leader i
 may be long outdated, and would keep the present one out. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

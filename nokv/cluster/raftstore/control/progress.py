@@ -6,8 +6,6 @@ that merely replays a log has no progress here. Everything runs on one event loo
 The *owed* bytes are those of the snapshots that the leaders on other stores still have to send to this one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

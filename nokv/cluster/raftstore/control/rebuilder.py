@@ -7,8 +7,6 @@ one event loop.
 A replica is *lost* if it may have forgotten votes or entries. The *truth* is the cluster's metadata in the meta-root.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ The *truth* is the cluster's metadata in the meta-root. A claim is `allowed` onc
 `done` once the truth has recorded its start under a new *incarnation*, which is the number of that start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ region is repeated once every few minutes, so that a wrong entry is eventually c
 almost nothing, however many there are. Pure.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice

@@ -14,8 +14,6 @@ The *rooted log* holds the cluster's metadata in the meta-root. A *gap* is a ran
 and *outdated* data is what it still has of such a range.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Tells the coordinators why a store stands still, without using the store's event loop (nokv/server/stalls.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

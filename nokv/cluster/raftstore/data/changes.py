@@ -1,7 +1,5 @@
 """Turns stored commit records and range tombstones into the changes that a watcher gets. Pure."""
 
-from __future__ import annotations
-
 from nokv._ext.cluster.mvcc import decode_write, versioned_key
 from nokv.cluster.keyspace import intersection
 from nokv.cluster.mvcc.changes import RawChange

@@ -8,8 +8,6 @@ a range whose promoted records are in one engine family. The *floor* of a range 
 range delete over it, or 0.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key

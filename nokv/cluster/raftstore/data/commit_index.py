@@ -12,8 +12,6 @@ A watcher's *position* is the timestamp after which it wants changes. The *safe 
 versions may be removed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The digest of a region's visible data. Replicas at the same applied index have the same digest."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A *promoted* value is one that the directory held before it became a store. Later writes have commit records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras

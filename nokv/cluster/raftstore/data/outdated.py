@@ -16,8 +16,6 @@ An outdated range ends when a snapshot replaces it, when a recovery adopts it, o
 they have its keys (control/cleaner.py). Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

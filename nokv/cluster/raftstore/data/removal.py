@@ -15,8 +15,6 @@ Everything runs on one thread.
 A *tombstone* is the stored descriptor of a removed replica, which keeps that peer from being created again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ pauses after `ROWS_PER_SLICE` rows. If it has found a pair by then it answers, a
 The work between two such pauses is a *slice*.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Generator, Sequence

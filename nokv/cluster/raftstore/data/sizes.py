@@ -7,8 +7,6 @@ An *outline* divides a range into *pieces*, each with a key and an estimated siz
 *promoted* table is one that the directory had before it became a store.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import split_versioned_key

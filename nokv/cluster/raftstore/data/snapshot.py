@@ -4,8 +4,6 @@ Raft catch-up, expansion and the admin export use the same payload (docs/interna
 thread may call these functions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A folder below `<workdir>/raft` with one directory for each snapshot that is being sent or received."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

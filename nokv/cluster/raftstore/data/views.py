@@ -4,8 +4,6 @@ A store serves only the engine families that its record of promoted families nam
 directory were left behind. The record is written by a promotion, and by each snapshot that a store installs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv._ext.cluster.mvcc import encode_key

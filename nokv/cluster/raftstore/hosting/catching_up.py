@@ -4,8 +4,6 @@ A follower cannot tell from heartbeats that it is behind, because they carry no 
 for the commit index, with a ReadIndex request. One thread.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

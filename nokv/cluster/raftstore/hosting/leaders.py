@@ -4,8 +4,6 @@ Both lists are updated on every change of a replica, so ticks and heartbeats do 
 Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 import logging
 
 from nokv.cluster.raftstore.replica.peer import StorePeer

@@ -4,8 +4,6 @@ The queue of each region counts its requests, and the counts are sampled periodi
 rates change only in steps, so a region under a steady load causes no new reports. Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ The budget for members that are away belongs to the store, and its logs share it
 large region can use all of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from nokv.cluster.multiraft.retention import awaits_member, needed_index

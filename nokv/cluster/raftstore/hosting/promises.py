@@ -6,8 +6,6 @@ before they vote. If an earlier start gave longer promises, or leases are now of
 wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv.cluster.raft import RaftConfig, ReadMode

@@ -14,8 +14,6 @@ data: a replica that ends leaves all its keys behind as outdated ranges (data/ou
 replicas work as in TiKV, which calls the latter uninitialized peers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from functools import partial

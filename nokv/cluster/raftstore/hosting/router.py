@@ -3,8 +3,6 @@
 A peer is *hosted* if it has its region's data. A *step* is one command of a transaction, such as a prewrite.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Protocol

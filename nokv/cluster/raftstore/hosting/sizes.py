@@ -1,7 +1,5 @@
 """Measures the regions that a store leads, in the background and in rotation. One thread."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nokv.cluster.raftstore.data.sizes import RegionSize, region_size

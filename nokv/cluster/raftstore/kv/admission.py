@@ -21,8 +21,6 @@ Requests are constructed with positional arguments, because keywords would slow 
 are the fields of `KvRequest`, and are the same for all kinds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import cast

@@ -7,8 +7,6 @@ say how long they waited, which makes clients slow down (client/routing/throttle
 A write is *under way* from its start to its answer. A *step* is a command of a transaction, such as a prewrite.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ Writes in flight are known only in a store with a *gate*, the object through whi
 with a new confirmation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -14,8 +14,6 @@ the store remembers when such a write first arrived.
 Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial

@@ -18,8 +18,6 @@ If stage 1 or 2 needs the disk, another thread loads the keys, and a new object 
 most once for a request.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial

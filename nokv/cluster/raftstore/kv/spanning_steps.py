@@ -7,8 +7,6 @@ A *step* is a command of a transaction, such as a prewrite. A *part* is a reques
 *Piggybacks* are the waiting steps of earlier clean-ups, which share a part's log entry.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

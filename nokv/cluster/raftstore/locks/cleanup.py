@@ -10,8 +10,6 @@ still locked has these steps sent at once, and waits for them.
 Nothing here is needed for safety. If the store dies, readers find all locks and finish the commit. One thread.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ A transaction has all its locks before it has an outcome. So if an outcome is in
 has a lock of its transaction, it is never needed again. Nothing is removed while any region does not answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_right

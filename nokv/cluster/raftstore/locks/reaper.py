@@ -3,8 +3,6 @@
 Beside locks, the family `lock` holds *outcomes*, the records that tell how a transaction has ended. They are skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ A *sweep* is a run of garbage collection. It removes old versions below the regi
 the *kept* ranges, whose older versions a watcher still needs.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ over the keys of the *source*. A `Frozen` names both, and the entry at which the
 data/removal.py has the replicas that were removed, and the deletion of their data. Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nokv._ext.base.batch import WriteBatch

@@ -7,8 +7,6 @@ consistent after a crash. Identity, addresses and tombstones are logged and sync
 this module: the store's loop, or the caller of bootstrap.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Addresses come from coordinators, from a leader that is about to add a replica h
 Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta

@@ -5,8 +5,6 @@ because a watcher needs its history. A *sweep* is a run of garbage collection. T
 sweep may remove. Those of a replica say what its sweeps may have removed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

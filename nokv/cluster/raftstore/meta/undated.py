@@ -6,8 +6,6 @@ Two empty write batches with reserved proposal ids open and close such a span. d
 argument.
 """
 
-from __future__ import annotations
-
 from nokv.cluster.mvcc import TS_MAX
 
 __all__ = ["CLOSE_ID", "OPEN_ID", "SPANS_MAX", "Spans", "after_marker", "covers", "is_open", "joined", "within"]

@@ -7,8 +7,6 @@ be called again with the same arguments.
 This first state is the *seed*. Writing it *promotes* a standalone directory: its data becomes that of the region.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key

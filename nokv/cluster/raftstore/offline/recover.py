@@ -10,8 +10,6 @@ data which a former replica has left in the directory (data/outdated.py).
 The functions are synchronous, and work on the directory of a stopped store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

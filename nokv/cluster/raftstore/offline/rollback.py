@@ -4,8 +4,6 @@ It removes what `bootstrap.py` and a first start have written, without an event 
 had before its promotion are never touched. The *seed* is the state in which the promotion has left the directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv._ext.base.batch import WriteBatch

@@ -5,8 +5,6 @@ median. A split does not help if one key has most of the load. Nor does it help 
 written in order, because all of it would soon be in one part again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final

@@ -8,8 +8,6 @@ Each store finds the same groups among its own replicas, and the leader of a gro
 Only regions on the same stores are merged. The coordinator keeps neighbours together (coordinator/replicas.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ The changes of one region run one at a time. topology/changes.py and plans/membe
 allowed. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from weakref import WeakValueDictionary

@@ -11,8 +11,6 @@ If the entries have no effect, the plan is cancelled. Everything runs on one eve
 joiner.py chooses the automatic merges.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

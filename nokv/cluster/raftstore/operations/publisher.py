@@ -4,8 +4,6 @@ This module decides when to send and when to retry. The queue is in topology/out
 on either. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

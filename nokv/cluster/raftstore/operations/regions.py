@@ -1,7 +1,5 @@
 """Assembles the operations on the regions that one store leads, and starts the automatic ones. One event loop."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ heartbeat carries the outcomes back. The callbacks given to `OperationRunner` do
 thread, and all times come from the given clock.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 

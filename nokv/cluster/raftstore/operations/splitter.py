@@ -11,8 +11,6 @@ A *copy* is the transfer of a region's data to a replica that needs a snapshot. 
 *parts*, which are copied one by one (plans/catch_up.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

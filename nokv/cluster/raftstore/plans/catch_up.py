@@ -25,8 +25,6 @@ A copy that is no longer needed has ENDED. Raft asks again after each heartbeat 
 work, and operations/splitter.py divides the regions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ An outdated range may span several regions by now, and each of them is confirmed
 the calls.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass

@@ -18,8 +18,6 @@ higher number than it holds. Coordinators keep these numbers only in memory, so 
 an hour.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -8,8 +8,6 @@ A *move* takes a region to other stores, its *destination*: it adds learners the
 *swap* replaces several voters at once, through Raft's joint consensus, and so has a beginning and an end.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ three have an effect only if their region still has that epoch:
 - THAW, in the source's log, lets the source serve again. It is proposed only when the target can never apply MERGE.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -19,8 +19,6 @@ region recover`).
 meta/former_replicas.py keeps the list of lost replicas, and control/rebuilder.py carries out the steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum

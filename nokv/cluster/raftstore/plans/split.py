@@ -5,8 +5,6 @@ same stores. The entry (docs/internals/formats/command.md, kind 17) names the ep
 the region has another epoch when the entry is applied, every replica ignores the split.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, replace
 

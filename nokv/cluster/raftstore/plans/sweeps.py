@@ -13,8 +13,6 @@ Invariants:
   swept within COOLDOWN_MAX_NS.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from copy import copy

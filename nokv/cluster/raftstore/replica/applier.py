@@ -19,8 +19,6 @@ applier only writes, and returns what has happened in an `Applied`. request_queu
 peer.py acts on the changes of the region. Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """A leader's view of the members of its region, and the transfer of its leadership to one of them. One thread."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from nokv.cluster.raftstore.plans.membership import MemberProgress, MembersMissing, successor

@@ -1,7 +1,5 @@
 """Reads what is left of a replica that no longer runs: its data, and the end of its log."""
 
-from __future__ import annotations
-
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.raft import Entry, EntryKind

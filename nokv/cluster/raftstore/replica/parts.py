@@ -6,8 +6,6 @@ missing, the apply state stays before the first one, so a restart reads them aga
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nokv._ext.cluster.command import pack_parts, unpack_part

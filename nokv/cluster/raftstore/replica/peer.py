@@ -21,8 +21,6 @@ The replica has no loop and no timer. The MultiRaftHost calls it with the result
 neither asyncio nor gRPC, so tests can drive it by hand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

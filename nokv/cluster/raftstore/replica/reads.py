@@ -22,8 +22,6 @@ Most gets of the newest data take a shortcut, and never come here (kv/checked_re
 thread, except where a function says otherwise.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence

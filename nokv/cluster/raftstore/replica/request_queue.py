@@ -27,8 +27,6 @@ Every request is answered exactly once. Until then it is in at most one queue, a
 queue. `check` tests this. Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from nokv.cluster.multiraft.host import MultiRaftHost

@@ -7,8 +7,6 @@ previous round has been applied, which makes rounds fewer and larger. If that le
 distant or failed follower, the store is no longer saturated, and rounds overlap again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -13,8 +13,6 @@ way, because they may wait for long. docs/internals/transactions.md explains why
 themselves. Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice

@@ -7,8 +7,6 @@ which writes do not wait. The coordinator recalls it when a client asks. docs/in
 argument. One event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Protocol

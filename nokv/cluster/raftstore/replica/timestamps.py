@@ -4,8 +4,6 @@ Heartbeats bring the newest timestamp and the safe point. The timestamps of writ
 (writes.py). Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ One entry without writes, a *marker*, opens the span before the first of them. A
 answered a call that began after the last. Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain

@@ -1,7 +1,5 @@
 """Answers the calls HotKeys, SlowRequests and Blockers from the records of `nokv/cluster/raftstore/activity`."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ data/ for digests and listings, and the other modules of this folder for reports
 A read that grows with the data moves to another thread, so that it delays no request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

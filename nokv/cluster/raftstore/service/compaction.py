@@ -1,7 +1,5 @@
 """Frees a store's disk space when a client calls `compact()`. It runs on the store's event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The forms in which a store's services report an error: as the status of a call, or as the answer to one request."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 import grpc

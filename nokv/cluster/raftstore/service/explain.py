@@ -7,8 +7,6 @@ ready, as the stream of a slow client does, and the key is looked up stage by st
 thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from time import perf_counter_ns

@@ -5,8 +5,6 @@ It has one bidirectional stream per client, and uses no task, future or thread h
 a callback, and all answers that are ready at the end of an event-loop iteration are sent in one message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial

@@ -8,8 +8,6 @@ answers overtake it.
 The requests belong to the store, and the gRPC call to kv.py. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

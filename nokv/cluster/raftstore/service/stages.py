@@ -8,8 +8,6 @@ A request passes the points below. Each point reads two clocks, and a [stage] is
 The stages of an operation add up to the time from `submit` to `replied`. Everything runs on the store's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A store's status and statistics, for callers that poll several times a second. Nothing is read from disk."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections import Counter

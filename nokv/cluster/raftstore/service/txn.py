@@ -9,8 +9,6 @@ of families, gives each step a guard (nokv/cluster/mvcc/guards.py), and looks up
 Everything runs on the store's event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

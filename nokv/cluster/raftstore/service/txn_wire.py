@@ -4,8 +4,6 @@ Keys here are *raw*: the key of a named family begins with that family's prefix.
 *area*, and the keys of the plain family are on both sides of it (nokv/cluster/keyspace.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

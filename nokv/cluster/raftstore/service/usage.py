@@ -6,8 +6,6 @@ begin with their family's prefix. Those of the plain family are on both sides of
 the directory had before it became a part of a cluster.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence

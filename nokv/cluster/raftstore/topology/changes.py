@@ -4,8 +4,6 @@
 consequences for the store. Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial

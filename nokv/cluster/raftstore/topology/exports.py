@@ -6,8 +6,6 @@ by splits. It is then *exported*, which writes the snapshot's files, and those a
 snapshots.py is the receiving side. Everything runs on the store's thread, except for the export itself.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter

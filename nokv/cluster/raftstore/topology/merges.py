@@ -17,8 +17,6 @@ This module also tracks the frozen regions. plans/merge.py computes the descript
 before a merge. Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

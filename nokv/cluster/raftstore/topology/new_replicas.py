@@ -8,8 +8,6 @@ region, and then sends messages to it. The first message creates an empty replic
 snapshot and is dropped if none arrives. Everything runs on one thread.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

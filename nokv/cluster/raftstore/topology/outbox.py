@@ -5,8 +5,6 @@ publish loses none. Its state is visible in the diagnostics. The caller takes an
 calls `succeeded` or `failed`. The queue runs on one thread and has no clock, so the caller decides when to retry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress

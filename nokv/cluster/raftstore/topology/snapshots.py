@@ -4,8 +4,6 @@ A snapshot is staged and verified, and then published with one atomic ingest. A 
 staging directory, which the next start removes. Everything runs on the store's thread, unless stated.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Sequence

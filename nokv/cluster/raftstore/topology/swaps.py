@@ -12,8 +12,6 @@ outlasts the loss of its leader and needs no coordinator. Raft could propose the
 put it between the parts of a large write, or depose a leader that has not handed over yet.
 """
 
-from __future__ import annotations
-
 import logging
 
 from nokv.cluster.raft import ConfChangeV2, ProposalDropped

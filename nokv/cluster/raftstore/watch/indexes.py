@@ -1,7 +1,5 @@
 """Starts, fills and ends the commit indexes of one store (data/commit_index.py). One thread."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress

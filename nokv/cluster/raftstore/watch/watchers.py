@@ -14,8 +14,6 @@ All pages are read from the replica's index (data/commit_index.py), however far 
 docs/internals/execution.md has the whole design. One thread.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A range is a key and an end, as in etcd. An empty end means only that key, and O
 user name stands for a caller that has not authenticated.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import NamedTuple

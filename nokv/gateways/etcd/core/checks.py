@@ -1,7 +1,5 @@
 """Validates requests without looking at the state. Each check raises the error that etcd would."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any

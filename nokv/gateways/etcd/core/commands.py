@@ -3,8 +3,6 @@
 docs/internals/formats/etcd_store.md has the encoding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from functools import cache

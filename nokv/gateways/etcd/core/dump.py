@@ -5,8 +5,6 @@ record of a change, and a *head* is the metadata of one version of a key. The *s
 compaction has made unreachable, at a different time on each member.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

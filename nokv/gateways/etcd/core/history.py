@@ -9,8 +9,6 @@ A *position* is the encoded revision of a change and its index within that revis
 of about one key (`steps.py`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from operator import attrgetter

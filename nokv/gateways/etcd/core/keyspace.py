@@ -19,8 +19,6 @@ A method that returns `Steps` is a generator that can be paused. Each `yield` gi
 last one, in units of about one key (`steps.py`). A *slice* is the part of a range that is read between two pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, repeat
 from operator import itemgetter

@@ -9,8 +9,6 @@ A *head* is the packed metadata of a key's version, and `Heads` is a list of (ro
 Responses are encoded by hand: `number` and `nested` return one protobuf field each.
 """
 
-from __future__ import annotations
-
 import heapq
 import operator
 from collections.abc import Callable, Container, Iterator

@@ -14,8 +14,6 @@ A renewal that has to wait, for the log or for the leader's answer, may fail thr
 wait ends, the member therefore *spares* the lease: it proposes no expiry for one TTL, so that the client can try again.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Container

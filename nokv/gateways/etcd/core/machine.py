@@ -8,8 +8,6 @@ method that returns `Steps` is a generator that can be paused. Each `yield` give
 one, in units of about one key (`steps.py`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

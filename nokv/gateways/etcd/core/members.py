@@ -4,8 +4,6 @@ Requests change the roster. The leader then changes Raft's membership one step a
 (`nokv/cluster/multiraft/membership/leader.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from nokv.cluster.multiraft.membership.decide import next_peer_id

@@ -1,7 +1,5 @@
 """The sorted rows that hold the state, overlaid with the writes that have not reached the engine yet."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 from itertools import islice

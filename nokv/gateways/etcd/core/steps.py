@@ -5,8 +5,6 @@ unit of cost is about one key read and encoded. Costs are counted instead of tim
 points as a real server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 __all__ = ["BYTES_PER_UNIT", "NEEDS_DISK", "Steps", "advance", "complete"]

@@ -22,8 +22,6 @@ etcd's `watchableStore` calls the two kinds synced and unsynced watchers. Respon
 the watchers of one range can share the encoded events.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable

@@ -8,8 +8,6 @@ A *node* of a tree is a page together with the overflow pages that follow it. A 
 first key and the page number of each child. Both begin with an array of fixed-size *elements*, one for each.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Its file `snap/db` holds all data only as long as etcd has not run on it. Until 
 changes that add the members.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Converts between a dump and the file of `etcdctl snapshot save`: a bbolt database followed by its SHA-256."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Iterator

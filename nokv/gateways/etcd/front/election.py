@@ -1,7 +1,5 @@
 """The Election service. The leader is the first contender in the queue of the election's name (`waiting.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 

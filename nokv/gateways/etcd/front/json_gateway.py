@@ -1,7 +1,5 @@
 """Serves every method as a JSON POST under /v3/. Bytes are base64, and a stream has one JSON object per line."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

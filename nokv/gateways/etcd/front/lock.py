@@ -1,7 +1,5 @@
 """The Lock service."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 from nokv.gateways.etcd.front.waiting import Session, add_method

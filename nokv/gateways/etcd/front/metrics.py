@@ -1,7 +1,5 @@
 """Serves /metrics, with the names that etcd's dashboards and alerts use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Registers all services on the client port, and answers its ordinary HTTP requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from posixpath import basename, dirname

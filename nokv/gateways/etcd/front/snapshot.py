@@ -1,7 +1,5 @@
 """Maintenance.Snapshot, which streams this member's state in etcd's file format. It needs no quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

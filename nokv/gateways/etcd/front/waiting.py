@@ -4,8 +4,6 @@ Each contender has the key `NAME/LEASE`, and the oldest key is first. Clients th
 ordinary transactions, as `etcdctl lock` does, share the queue.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing

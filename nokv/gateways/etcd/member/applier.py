@@ -7,8 +7,6 @@ state before it (`Directory.keyspace`). An entry that needs the disk is paused t
 A *slice* is a bounded amount of work, whose cost is counted in units of about one key.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Determines the id of a member that was started with etcd's flags, which identify members only by name and URL."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ An entry that changes very many keys is written in parts, and a flush may make o
 therefore marks the rows as unfinished, and the next start rolls back all changes after the stored revision.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -9,8 +9,6 @@ The *lease clock* (`Leases.now_s`) is the time in which deadlines are counted. I
 leader. Fields that end in `_s` are on that clock, and those that end in `_ns` on the monotonic one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -14,8 +14,6 @@ A *directory id* is the random name of one data directory. An *incarnation* is a
 start and once a minute. The other members remember it, and so recognise an old copy of that directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

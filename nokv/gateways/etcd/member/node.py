@@ -12,8 +12,6 @@ see a part of an entry. etcd's `EtcdServer` has the same structure, with an appl
 Everything runs on the event loop's thread, except what has to wait for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -11,8 +11,6 @@ There are five calls (docs/internals/formats/etcd_store.md):
 The *roster* is the replicated list of the members that the cluster should have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Queries between members: the remaining time of a lease, and the hash of a member's data."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -7,8 +7,6 @@ A follower also asks about a renewal that it expects to need the log. Its own st
 of every renewal at once, so that it does not expire the lease meanwhile (`expiries.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -5,8 +5,6 @@ survive a leader change. A proposal that can no longer take effect (`commands.Pr
 is requested again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

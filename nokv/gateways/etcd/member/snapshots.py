@@ -5,8 +5,6 @@ stages its tables in `snapshots/`, and ingests them together with tables that de
 crash leaves either the old or the new state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

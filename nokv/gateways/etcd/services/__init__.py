@@ -4,8 +4,6 @@ They validate a request and its caller, and then submit it to the log or run it 
 the protocol (gRPC or JSON) is handled elsewhere. Read `gate.py` first, then `kv.py`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from nokv.gateways.etcd.calls import Caller

@@ -4,8 +4,6 @@ Passwords are hashed and verified on a thread of the member that received the re
 ever written to the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -3,8 +3,6 @@
 The *roster* is the replicated list of the members that the cluster should have.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

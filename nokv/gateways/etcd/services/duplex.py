@@ -1,7 +1,5 @@
 """The common part of the Watch and LeaseKeepAlive streams, which read requests while they write responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 

@@ -4,8 +4,6 @@ The KV methods are ordinary functions with a callback, because a task would cost
 are coroutines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine

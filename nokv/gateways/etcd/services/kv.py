@@ -4,8 +4,6 @@ Nothing here may block the event loop. A long read is therefore a generator (`St
 cost. A read runs `without_waiting`, so it raises NotInMemory if it needs the disk, and is then continued on a thread.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

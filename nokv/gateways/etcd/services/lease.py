@@ -1,7 +1,5 @@
 """The Lease service, which grants, renews, revokes and describes etcd's leases."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import closing

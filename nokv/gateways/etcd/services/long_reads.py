@@ -4,8 +4,6 @@ A read is a generator (`Steps`), and a *slice* is as much of its work as SLICE_C
 key. A read that needs the disk begins again on its snapshot, and its slices then run on other threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack, closing

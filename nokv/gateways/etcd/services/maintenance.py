@@ -1,7 +1,5 @@
 """The Maintenance service, except Snapshot. Hashing and defragmentation run on a thread while requests continue."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

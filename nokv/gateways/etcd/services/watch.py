@@ -1,7 +1,5 @@
 """The Watch service. It moves requests and responses between a call and its `WatchStream` (`core/watches.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import closing, contextmanager

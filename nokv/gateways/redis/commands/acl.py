@@ -1,7 +1,5 @@
 """ACL. The users are stored with the data, so they hold at all gateways and after a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 

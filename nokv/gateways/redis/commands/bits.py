@@ -4,8 +4,6 @@ Every command works on *fields*: runs of `width` bits that begin at the bit `at`
 beyond the end of the string are 0, and writing them extends the string.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A connection and its login: HELLO, AUTH and CLIENT."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

@@ -9,8 +9,6 @@ A scan in the order of names would never catch up with a faster writer of rising
 that it has passed as many rows as there are. It then ends within about twice the usual number of calls.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from hashlib import blake2b

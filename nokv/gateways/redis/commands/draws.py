@@ -1,7 +1,5 @@
 """Random choices among keys and among the members of a collection, as for RANDOMKEY and SRANDMEMBER. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.redis.ranks import shared_length

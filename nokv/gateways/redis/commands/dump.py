@@ -1,7 +1,5 @@
 """DUMP and RESTORE of single keys, and SYNC, which `redis-cli --rdb` uses to fetch all of them."""
 
-from __future__ import annotations
-
 import contextlib
 
 from nokv._ext.redis.replies import CommandError

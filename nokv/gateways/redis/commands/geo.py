@@ -5,8 +5,6 @@ of any coarser grid have consecutive scores. A search chooses a grid whose cells
 the score range of each cell that the shape touches, and keeps the places that are really inside.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator, Sequence

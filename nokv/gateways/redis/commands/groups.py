@@ -5,8 +5,6 @@ releases it, or XCLAIM or XAUTOCLAIM gives it to another consumer. `storage/stre
 command has opened is called `readers` here, because `group` is its name or its stored record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice, takewhile
 

@@ -1,7 +1,5 @@
 """Hash fields that expire, as in Redis 7.4 and 8. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.redis.containers import FIELDS, hash_put

@@ -1,7 +1,5 @@
 """Hashes. The rows and the most frequent commands are in `nokv/_ext/redis/containers.pyx`. Pure."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from nokv._ext.redis.containers import FIELDS, hash_put, hget, hgetall, hincrby, hmget, hmset, hset

@@ -1,7 +1,5 @@
 """HyperLogLog counters, which are strings in the format of Redis. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nokv._ext.redis import strings

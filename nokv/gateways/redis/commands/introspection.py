@@ -1,7 +1,5 @@
 """COMMAND: what the table says about the commands. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A key is stored as a *head*, the row with its type, size and expiry, and as furt
 collection. A *space* is the set of rows that one database uses at present.
 """
 
-from __future__ import annotations
-
 from nokv._ext.redis import strings
 from nokv._ext.redis.heads import Entry, decode_head
 from nokv._ext.redis.ranks import Ranked

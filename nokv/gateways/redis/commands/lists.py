@@ -3,8 +3,6 @@
 An insertion or a removal in the middle renumbers the elements between there and the nearer end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

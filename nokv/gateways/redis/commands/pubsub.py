@@ -4,8 +4,6 @@ A *topic* is one byte for its kind (CHANNEL, PATTERN or SHARD), followed by the 
 cluster, the `Relay` knows the topics that have subscribers at the other gateways, the *peers*.
 """
 
-from __future__ import annotations
-
 from nokv._ext.redis.replies import Push
 from nokv._ext.redis.text import matches
 from nokv.gateways.redis.core.call import NO_REPLY, Call, Reply

@@ -3,8 +3,6 @@
 On a cluster these commands count as writes, because it is not known beforehand whether a script writes.
 """
 
-from __future__ import annotations
-
 from nokv._ext.redis.lua import eval_shortcut, evalsha_shortcut
 from nokv._ext.redis.replies import CommandError
 from nokv.gateways.redis.core.arguments import integer

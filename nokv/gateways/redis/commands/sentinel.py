@@ -4,8 +4,6 @@ Every gateway is a Sentinel that names itself as the master, so the first one th
 that has lost its cluster reports its master as down, and the client asks the next one.
 """
 
-from __future__ import annotations
-
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
 from nokv.gateways.redis.core.call import Reply
 from nokv.gateways.redis.core.client import Client

@@ -1,7 +1,5 @@
 """Commands about the server as a whole, such as INFO, CONFIG, SLOWLOG and SHUTDOWN."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from itertools import islice

@@ -1,7 +1,5 @@
 """Sets. Their members are counted (`nokv/_ext/redis/ranks.pyx`), so that a random one is a fair choice. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from nokv._ext.redis.heads import Entry

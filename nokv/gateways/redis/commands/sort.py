@@ -1,7 +1,5 @@
 """SORT, which orders the members of a list, a set or a sorted set by themselves or by other keys. Pure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from nokv._ext.redis import containers, strings

@@ -4,8 +4,6 @@ The commands work on *items*. An item is a score, encoded in SCORE_BYTES that so
 member's name. So items compare as Redis orders the members, and a range by score or by name is a range of items.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import takewhile

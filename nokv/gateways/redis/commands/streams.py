@@ -5,8 +5,6 @@ A message id is one integer here, with the milliseconds in its upper 64 bits and
 id below which it has no message, so that scans need not step over the trimmed ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

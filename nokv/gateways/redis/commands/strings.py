@@ -1,7 +1,5 @@
 """Strings and counters. The most frequent commands are compiled in `nokv/_ext/redis/strings.pyx`. Pure."""
 
-from __future__ import annotations
-
 from nokv._ext.redis import strings
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import add_floats

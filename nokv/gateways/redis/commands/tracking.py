@@ -1,7 +1,5 @@
 """CLIENT TRACKING. `nokv/gateways/redis/core/tracking.py` sends the invalidations."""
 
-from __future__ import annotations
-
 from nokv._ext.redis.replies import CommandError, Members
 from nokv.gateways.redis.core.arguments import choice, integer, options
 from nokv.gateways.redis.core.call import OK, Reply

@@ -8,8 +8,6 @@ A *unit* of work is one atomic group of reads and writes. A command that has onl
 get a unit, and a unit returns `Later` for what must run once, after its commit.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from nokv._ext.redis.keyspace import WATCH_MARKERS

@@ -1,7 +1,5 @@
 """Arguments that many commands share, with the error texts that clients of Redis expect. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 

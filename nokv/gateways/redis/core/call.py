@@ -8,8 +8,6 @@ discarded rows in the background.
 The operations on single keys are in the compiled base classes, in `nokv/_ext/redis/keyspace.pyx` and `dispatch.pyx`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass

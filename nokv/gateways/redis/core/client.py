@@ -1,7 +1,5 @@
 """The interfaces of a client and of the server, for commands. `nokv/gateways/redis/server` implements both."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -10,8 +10,6 @@ A *topic* is a channel or a pattern, after one byte for its kind. A *unit* of wo
 writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

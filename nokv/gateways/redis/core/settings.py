@@ -1,7 +1,5 @@
 """The settings that CONFIG shows and changes. Pure."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

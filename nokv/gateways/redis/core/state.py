@@ -1,7 +1,5 @@
 """The in-memory state of one gateway that commands use."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random

@@ -4,8 +4,6 @@ A topic is one letter for its kind, and then a name. Only the event loop changes
 read them, and copy a table before they walk over it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

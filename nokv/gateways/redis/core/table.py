@@ -4,8 +4,6 @@ A command is declared by its usage, such as `GETRANGE key start end`. Its arity,
 and the printed list all come from that line. A final `[]` allows more words without naming them.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Sequence

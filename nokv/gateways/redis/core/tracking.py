@@ -3,8 +3,6 @@
 As in Redis, the database of a key plays no part. A client that cannot be told is closed, which empties its cache.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A user has either all keys or none, and either all channels or none. So its righ
 The user `default` is not stored. It may do everything, and its password is `requirepass`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable

@@ -5,8 +5,6 @@ of these rows. A script runs within one *unit* of work, an atomic group of reads
 first be a *dry run*, which finds out which rows to fetch and is then repeated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

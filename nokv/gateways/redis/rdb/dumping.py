@@ -4,8 +4,6 @@ A *unit* of work reads one snapshot of the rows. A key's *head* is the row with 
 is the set of rows that one database uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any

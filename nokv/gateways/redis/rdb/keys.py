@@ -1,7 +1,5 @@
 """A Redis key on its way between a file and the store, and the numbers of the RDB format. Pure."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

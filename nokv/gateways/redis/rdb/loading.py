@@ -5,8 +5,6 @@ keys into units of a bounded size. A key that needs several units grows under an
 one, so that every key is replaced as a whole. What an interrupted import leaves under that name expires.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

@@ -9,8 +9,6 @@ A value may be far larger than the memory, so each key has an iterator of its it
 demand. One string of the file is in memory at a time, or the pending messages of one consumer group.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import re

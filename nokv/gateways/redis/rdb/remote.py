@@ -3,8 +3,6 @@
 That copy is not a RESP reply, so client libraries cannot read it. The few other replies are lines and strings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

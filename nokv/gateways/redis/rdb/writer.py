@@ -3,8 +3,6 @@
 Collections are written unpacked, which can be done member by member. Redis packs small ones when it loads them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

@@ -21,8 +21,6 @@ it stores a *priority request*, and other workers keep away from its rows for a 
 are correct whether or not a worker honours it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

@@ -13,8 +13,6 @@ A connection closes in three stages, which may begin in any order. `ended` means
 gateway once all three hold and it is not busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -30,8 +30,6 @@ RocksDB offers the same first attempt as a read with `kBlockCacheTier`, which fa
 of a long write is optimistic concurrency control. The BUSY error during a slow script is that of Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -7,8 +7,6 @@ A *row* is a key of the store, and a *head* is the row that describes one Redis 
 which the LRU and LFU policies record in a table in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

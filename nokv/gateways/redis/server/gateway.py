@@ -9,8 +9,6 @@ and the database hands that to `committed` and `answered`. These two methods del
 transactions that watch a changed key, and wake the blocked clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The sections of INFO, with the fields that monitoring tools read."""
 
-from __future__ import annotations
-
 import os
 import platform
 import resource

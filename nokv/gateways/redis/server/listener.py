@@ -3,8 +3,6 @@
 `repeat` runs each background job. A job returns True to run again at once, and False to pause first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

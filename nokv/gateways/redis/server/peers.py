@@ -8,8 +8,6 @@ A *round* is a transaction in which `cluster.py` runs the commands of clients. E
 messages for its subscribers, and an *inbox* of *letters*, which are requests and their answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

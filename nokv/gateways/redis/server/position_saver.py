@@ -1,7 +1,5 @@
 """Stores the positions of scans after their replies, so that a scan neither waits for a write nor fails with it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

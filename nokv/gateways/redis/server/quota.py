@@ -12,8 +12,6 @@ A *row* is a key of the store, and a *head* is the row that describes one Redis 
 growth of a database, and the *trash* lists the removed keys whose rows are still to be deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable

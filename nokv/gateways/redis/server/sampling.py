@@ -14,8 +14,6 @@ A *row* is a key of the store, and a *head* is the row that describes one Redis 
 of one database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -12,8 +12,6 @@ limit for the measurement. They are not slowed before, because their writes may 
 Writers are also held back while the engine is about to stall, because a stalled write would stop the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ A *row* is a key of the store. The *trash* has a row for each prefix whose rows 
 at which that is due. A large value is stored in *parts*, and a further row names the *owner* of these.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

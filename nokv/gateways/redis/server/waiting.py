@@ -5,8 +5,6 @@ are served in the order of their arrival, as in Redis. All clients of a stream a
 message for the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from enum import Enum, auto

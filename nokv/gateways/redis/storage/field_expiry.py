@@ -4,8 +4,6 @@ A field that expires has two more rows: one from the field to its time, and one 
 a time before which no field expires, so a hash without expired fields costs no extra read. Callers save the entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nokv._ext.redis.containers import FIELDS

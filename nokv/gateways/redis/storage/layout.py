@@ -6,8 +6,6 @@ A *row* is a key of the store. A *head* is the row that describes one Redis key.
 one database, and the *catalog* is the row that says which space each database has.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 

@@ -7,8 +7,6 @@ fast scan replace each other, and leave that of a paused scan alone.
 A *row* is a key of the store, a *space* is the prefix of one database's rows, and a *unit* of work is one transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated, NamedTuple
 

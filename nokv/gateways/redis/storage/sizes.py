@@ -8,8 +8,6 @@ database's rows. A *worker* runs transactions (`server/cluster.py`), and its *sl
 rows in which it counts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -13,8 +13,6 @@ GROUP and CONSUMER are numbers that the stream never gives out again, so the row
 the sweeper.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The waits of an `Admin`, its concurrent work, and what an interrupt does to a procedure."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -1,7 +1,5 @@
 """A region that changes while the status is collected is no problem, and one that stays incomplete is."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """`nokv region check` compares all replicas at the same point in the log."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """The commands that change regions survive an election, a follower that lags, and a change by a coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace

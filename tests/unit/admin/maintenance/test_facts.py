@@ -1,7 +1,5 @@
 """Tests of gathering a cluster's status over real gRPC, with processes that answer, are silent or are unreachable."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -2,8 +2,6 @@
 still leads.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from dataclasses import replace

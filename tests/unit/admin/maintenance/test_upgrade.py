@@ -1,7 +1,5 @@
 """Tests of an upgrade with responses from servers of several releases."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

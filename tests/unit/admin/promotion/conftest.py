@@ -4,8 +4,6 @@ They implement only what the rollout commands use. Each fault makes one side rep
 must detect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tests of MIGRATION.json: round trips, typed errors for any damage, and atomic replacement across crashes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

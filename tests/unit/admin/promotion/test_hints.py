@@ -1,7 +1,5 @@
 """The printed next command finishes the job, wherever the previous command was interrupted."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

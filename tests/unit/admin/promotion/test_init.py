@@ -4,8 +4,6 @@ An interruption never leaves a directory that wrongly opens as standalone, and r
 finishes the job with the same result.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`OverlayFiles` shows the underlying files plus the changes made through it, and never modifies those files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Records that a cluster could not read block the promotion, and those that it could not write cause a warning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

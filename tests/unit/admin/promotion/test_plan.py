@@ -1,7 +1,5 @@
 """Tests of `migrate plan`: each kind of broken directory gets its own blocker, and a good one is not modified."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Rollback restores a promoted directory that has taken no writes, wherever the command is interrupted."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

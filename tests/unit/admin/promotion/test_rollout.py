@@ -3,8 +3,6 @@
 They cover the order of the steps, reruns, checkpoints, and whether an error names the store that disagrees.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from functools import partial

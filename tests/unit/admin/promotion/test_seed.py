@@ -1,7 +1,5 @@
 """SEED.json survives a round trip, and any other content raises `Corruption`."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

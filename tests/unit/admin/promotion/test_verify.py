@@ -1,7 +1,5 @@
 """The judgement of a verification, the digest of an original, and waits that depend on progress."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """One suite for every implementation of `BulkRows`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 from typing import Any

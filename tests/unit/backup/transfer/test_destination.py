@@ -1,7 +1,5 @@
 """Tests of output destinations: links, named pipes and descriptors, and what is left behind after an error."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import stat

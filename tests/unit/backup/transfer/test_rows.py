@@ -1,7 +1,5 @@
 """Tests of reading key-value rows in the forms in which people, Windows and spreadsheets save them."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import re

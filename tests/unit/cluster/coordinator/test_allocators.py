@@ -1,7 +1,5 @@
 """Ids and timestamps never decrease, despite restarts, hand-overs and wall-clock jumps."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

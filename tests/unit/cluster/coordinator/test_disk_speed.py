@@ -1,7 +1,5 @@
 """When a store's disk counts as slow."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.coordinator.disks import DiskSpeed

@@ -1,7 +1,5 @@
 """Tests of how eagerly a coordinator competes for the lease, and of how it reads the stores' reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.control import Reach

@@ -1,7 +1,5 @@
 """A table of cases for the decision to move the leader of a busy region, one pair of stores at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.coordinator.loads import Led, load_steps

@@ -1,7 +1,5 @@
 """The steps of a move, and the number of replicas that the lease holder records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 

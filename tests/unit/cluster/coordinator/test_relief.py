@@ -1,7 +1,5 @@
 """Placement by load, in a simulated world whose clients go as fast as the busiest store allows."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace

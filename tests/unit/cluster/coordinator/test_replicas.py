@@ -1,7 +1,5 @@
 """Automatic replica placement: a table of the rules for one region, and whole clusters in a simulated world."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """The placement of large regions, which move part by part and should end up in few runs of neighbours."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from itertools import groupby

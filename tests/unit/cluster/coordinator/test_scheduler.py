@@ -1,7 +1,5 @@
 """Leader balancing without real stores: which operations are proposed, and how they end."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

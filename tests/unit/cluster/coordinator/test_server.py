@@ -1,7 +1,5 @@
 """Coordinators over real meta-roots and real sockets: rebuild, hand-over, standby reads, freshness, PD-lite."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Messages between stores and coordinators survive a round trip through protobuf."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.control import LeaderReport, OperationOutcome, StoreOperation, StoreReport

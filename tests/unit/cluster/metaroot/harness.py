@@ -1,7 +1,5 @@
 """Runs real meta-roots and coordinators on loopback in one event loop. Tests poll with deadlines and do not sleep."""
 
-from __future__ import annotations
-
 import random
 from contextlib import AsyncExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of the audit: it detects broken guarantees, finds none in a real log, and works on real meta-roots."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of how the root state handles splits, merges, and plans that a committed change has overtaken."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

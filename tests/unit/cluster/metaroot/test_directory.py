@@ -1,7 +1,5 @@
 """Tests of reading the directory of a stopped meta-root: reading changes nothing, and damage is handled."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The events of the format cluster-v4, and the encodings that stand in for them in older logs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The format cluster-v5, and the events of regions that are divided and join all the time."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.metaroot import events

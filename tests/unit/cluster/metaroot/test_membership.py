@@ -3,8 +3,6 @@
 Members lose their disk, come back with an old one, move, are added and are removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Contract tests for both implementations of `RootLog`: the remote one and the in-process one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

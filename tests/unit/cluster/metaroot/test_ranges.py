@@ -1,7 +1,5 @@
 """Compare the range index with a simple model, a sorted list."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations, pairwise
 

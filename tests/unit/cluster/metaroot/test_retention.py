@@ -1,7 +1,5 @@
 """Tests of log retention. Grants, seals and region history are kept. Superseded fences and renewals are folded."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

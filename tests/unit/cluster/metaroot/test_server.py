@@ -1,7 +1,5 @@
 """Tests of meta-roots on real sockets and disks: quorum, redirects, tailing, restarts and damage."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of each rule of the root state, and a property test that `state == fold(log)` for any input."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

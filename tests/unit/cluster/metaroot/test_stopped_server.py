@@ -1,7 +1,5 @@
 """Tests, in virtual time, of a client with a short deadline when a suspended server keeps its connections open."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

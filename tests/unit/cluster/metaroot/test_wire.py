@@ -1,7 +1,5 @@
 """Tests of the wire format: every event survives a round trip, and no input crashes the decoder."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

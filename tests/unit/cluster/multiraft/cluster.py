@@ -1,7 +1,5 @@
 """Complete nodes with a real Wal, RaftLog and host, on a simulated network, for the tests in this folder."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests of the shared leadership check, which confirms the reads of many groups at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv._ext.cluster.checks import ANSWER, ITEMS_MAX, QUESTION, answer_check, decode_check

@@ -1,7 +1,5 @@
 """Tests of three hosts with real sockets and real files."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests of three hosts in one process, with the simulated network and real logs."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of `StoreLiveness`, which lets idle groups stay quiet: silent processes, disagreement and the encoding."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

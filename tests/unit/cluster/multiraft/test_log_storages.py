@@ -4,8 +4,6 @@ The durable storage runs on real files and on a simulated disk that loses unsync
 power, after every write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The leader's rules for changing the membership of a single group, which the meta-root and etcd share."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.multiraft.membership.leader import needed_changes, promotable, successor

@@ -1,7 +1,5 @@
 """Tests that idle groups cost nothing and wake when they should, with three hosts on the simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

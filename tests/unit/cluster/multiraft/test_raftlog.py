@@ -1,7 +1,5 @@
 """Tests of the Raft log on the real WAL: recovery, damage, retention, and rewriting old entries to new segments."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

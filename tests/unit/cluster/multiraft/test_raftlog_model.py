@@ -1,7 +1,5 @@
 """Compare the Raft log with a model under random saves, compactions, removals and simulated power losses."""
 
-from __future__ import annotations
-
 import copy
 import random
 from dataclasses import dataclass, field, replace

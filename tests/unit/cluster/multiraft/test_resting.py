@@ -1,7 +1,5 @@
 """A host that only has heartbeats to send wakes up less often, and keeps the time of one that never rests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.cluster.multiraft.cluster import TICK_S, HostCluster

@@ -1,7 +1,5 @@
 """What a host does, and what it holds back, while a sync is under way on another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

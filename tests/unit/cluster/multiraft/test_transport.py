@@ -1,7 +1,5 @@
 """The gRPC transport on the loopback interface. With CHAOS_TRACE_METRICS=1 the counters are printed."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import errno

@@ -1,7 +1,5 @@
 """Heartbeats, votes and responses are not queued behind entries."""
 
-from __future__ import annotations
-
 from nokv.cluster.multiraft.endpoint import TransportOptions
 from nokv.cluster.raft.types import MessageType
 

@@ -1,7 +1,5 @@
 """Compare the compiled codec with a slow, simple model, and test it with malformed input."""
 
-from __future__ import annotations
-
 import struct
 from types import SimpleNamespace
 

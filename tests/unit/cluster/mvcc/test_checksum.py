@@ -1,7 +1,5 @@
 """Range checksums agree with what a reader sees, in pages of any size, and notice each kind of damage."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compare the MVCC codec and reader with a dict of versions."""
 
-from __future__ import annotations
-
 import bisect
 import time
 from collections.abc import Iterator

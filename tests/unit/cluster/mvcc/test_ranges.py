@@ -1,7 +1,5 @@
 """Range tombstones, promoted families and their sweep, compared with a model that deletes key by key."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A sweep drops exactly the versions that no reader at or above the safe point can see."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

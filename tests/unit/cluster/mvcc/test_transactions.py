@@ -1,8 +1,6 @@
 """Tests of transaction steps: every cell of the table in docs/internals/transactions.md, and random histories against a
 model."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The compiled loop for usual steps agrees with nokv/cluster/mvcc/steps.py on random histories of a few keys."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A Raft group in one process that the test drives step by step. Messages stay queued until `deliver` is called."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes Raft's state transitions into a page: `python -m tests.unit.cluster.raft.state_tables FILE`."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests of when members learn that an entry is committed: immediately, or with the next entries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

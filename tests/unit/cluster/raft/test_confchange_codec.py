@@ -1,7 +1,5 @@
 """The binary form of membership changes (docs/internals/formats/conf_change.md)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of reads that contact only as many members as a quorum needs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

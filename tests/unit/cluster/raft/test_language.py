@@ -1,7 +1,5 @@
 """Every command and option of the data-driven language is understood; anything else is an error that names its line."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.cluster.raft.datadriven import ScriptError, run_text

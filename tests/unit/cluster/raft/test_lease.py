@@ -1,7 +1,5 @@
 """Tests of read leases: what a leader may conclude from its followers' promises, and that followers keep them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a member that restarts with an empty or old disk. Only its group stops, and no other process exits."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -3,8 +3,6 @@
 The peer's cases must agree apart from the wording of log lines and errors. Ours must agree exactly.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

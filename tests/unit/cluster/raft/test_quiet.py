@@ -1,7 +1,5 @@
 """Tests of hibernation in one group: when it goes quiet, what wakes it, and that it breaks no promise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scenario tests of a single Raft group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The tables of states in docs/internals/raft.md match the transitions that the code enforces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the `LogStorage` contract with the in-memory implementation."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.raft import (

@@ -1,7 +1,5 @@
 """A busy leader sends each entry to a quorum at once, and to the other members a little later."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.raft import ConfChange, ConfChangeKind

@@ -1,7 +1,5 @@
 """Complete stores in one thread for the tests in this folder: real engine and Raft, simulated network and time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """With three real stores, six regions and a real coordinator, leaders that start on one store are spread out."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

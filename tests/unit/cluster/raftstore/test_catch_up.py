@@ -1,7 +1,5 @@
 """The state machine that decides when a leader copies a region."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

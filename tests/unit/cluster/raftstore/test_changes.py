@@ -1,7 +1,5 @@
 """Real stores execute a coordinator's operations, which move a replica step by step."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path

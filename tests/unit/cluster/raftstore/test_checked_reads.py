@@ -1,7 +1,5 @@
 """A get whose value was read while its leadership check was under way is answered exactly once, whatever follows."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

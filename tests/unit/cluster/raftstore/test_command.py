@@ -1,7 +1,5 @@
 """The command codec: round trips, every rejection, and hostile bytes."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

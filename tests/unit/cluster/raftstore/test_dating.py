@@ -2,8 +2,6 @@
 write nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

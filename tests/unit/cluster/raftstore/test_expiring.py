@@ -1,7 +1,5 @@
 """Tests of TTLs on real stores. The coordinator's timestamps decide expiry, and an expired value never reappears."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

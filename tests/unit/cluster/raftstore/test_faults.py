@@ -5,8 +5,6 @@ not flushed), flushes, log truncation (so that catching up needs snapshots), and
 tests/sim/cluster adds changes of membership. A failing seed is printed. Run it alone with `-k "seed and N"`.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from contextlib import suppress

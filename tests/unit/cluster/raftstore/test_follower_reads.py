@@ -1,7 +1,5 @@
 """A follower either answers a read with data as fresh as the leader's or rejects it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every replica collects old versions below the safe point, and reads below it get an error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

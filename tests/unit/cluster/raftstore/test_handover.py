@@ -1,7 +1,5 @@
 """When store 1 may delete the outdated data that its replica of region 1 has left."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of finding the key that halves a region's load, and of the cases in which there is none."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, cast
 

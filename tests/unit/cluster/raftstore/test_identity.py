@@ -1,7 +1,5 @@
 """Tests of two pure decisions: which directory may act as a store, and how a replica that lost its log is rebuilt."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

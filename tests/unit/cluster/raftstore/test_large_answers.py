@@ -1,7 +1,5 @@
 """A small request that names one large value or lock many times must not make a store copy it that often."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A store tracks the regions that it leads without scanning its replicas, and logs when a region loses its leader."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of measuring a region's request rate, and of which changes in it are reported."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

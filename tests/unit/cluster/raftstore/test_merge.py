@@ -1,7 +1,5 @@
 """Tests of region merges: in both directions, with crashes at each step, by snapshot, and under reads and writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the pure merge decisions: the merged descriptor, which entries take effect, and abandoned merges."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of merges that an operator requests, over loopback gRPC with a root state, including interruptions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

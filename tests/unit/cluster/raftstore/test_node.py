@@ -4,8 +4,6 @@ They seed, serve, expand during writes, transfer leadership, restart and remove 
 for a response, or for a condition with the node's own `wait_until`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

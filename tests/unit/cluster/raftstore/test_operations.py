@@ -1,7 +1,5 @@
 """A store either applies a coordinator's operation, or counts it and reports why it did not."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.control import StoreOperation

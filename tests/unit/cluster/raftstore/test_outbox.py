@@ -1,7 +1,5 @@
 """A region's changes stay in its outbox until the root log accepts them, whichever release wrote them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 If the leader dies partway, every replica drops the incomplete batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

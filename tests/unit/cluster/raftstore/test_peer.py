@@ -1,7 +1,5 @@
 """Tests of a single replica with the real engine and state machine, and a fake store and network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace

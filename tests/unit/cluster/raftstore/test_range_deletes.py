@@ -1,7 +1,5 @@
 """Range locks and tombstones in real stores: other writers, splits, merges, snapshots, restarts and disk space."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An error in a read fails that read, and only a broken invariant ends the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of stores with read leases: what a read costs, and how a store remembers its promises."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

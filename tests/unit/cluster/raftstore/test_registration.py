@@ -1,7 +1,5 @@
 """Tests of how a store registers with its cluster at startup, with real nodes and an in-memory root state."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The data of a replica comes and goes without work for each key, whenever its store crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

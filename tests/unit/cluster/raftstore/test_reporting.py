@@ -1,7 +1,5 @@
 """Tests of which regions a leader's heartbeat reports. A new coordinator must learn about all of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, cast
 

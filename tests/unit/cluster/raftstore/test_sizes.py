@@ -1,7 +1,5 @@
 """Tests of estimating a region's size and finding its middle key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

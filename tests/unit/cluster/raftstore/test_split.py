@@ -1,7 +1,5 @@
 """Tests of region splits: through the log, by snapshot, across crashes, and under reads and writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The faults are those of test_faults.py, with splits interleaved. The history of 
 the end the regions of each store must cover every key exactly once. A failing seed is printed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable
 from pathlib import Path

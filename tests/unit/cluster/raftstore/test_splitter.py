@@ -1,7 +1,5 @@
 """Tests of splits that an operator requests, over loopback gRPC with a root state, including interruptions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of per-stage timing: every stage is recorded, no time is counted twice, and no state is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of one and three stores on the simulated network: serving a promoted directory, expanding, losing replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The syncs and messages of a store do not grow with the number of regions that one iteration touches."""
 
-from __future__ import annotations
-
 import asyncio
 
 from nokv._ext.cluster.command import pack_writes

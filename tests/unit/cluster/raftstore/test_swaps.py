@@ -1,7 +1,5 @@
 """Swaps of voters among four stores on the simulated network. tests/sim/cluster/moves.py adds the failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A client's call never queues behind a store's maintenance."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

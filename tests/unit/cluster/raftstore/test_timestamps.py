@@ -1,7 +1,5 @@
 """Tests of how far ahead of the coordinator's timestamps a store lets clients read."""
 
-from __future__ import annotations
-
 import pytest
 
 from nokv.cluster.raftstore.replica.timestamps import READ_AHEAD_TS, HeardTimestamps

@@ -5,8 +5,6 @@ steps share a leader's queue with plain writes and with each other. If a respons
 client does.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager

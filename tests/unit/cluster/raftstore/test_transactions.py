@@ -1,7 +1,5 @@
 """Tests of transaction steps on real stores: waiting for locks, agreement between replicas, and rejections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

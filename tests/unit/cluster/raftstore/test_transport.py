@@ -1,7 +1,5 @@
 """Tests of the response outbox: chunking, ordering, backpressure from a slow reader, and cancelled requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

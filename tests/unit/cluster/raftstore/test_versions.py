@@ -1,7 +1,5 @@
 """Tests of key versions on real stores. A version starts at 1 and increases by 1 with every write of any kind."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Child processes that open a shared directory and execute the code that a test sends them."""
 
-from __future__ import annotations
-
 import ast
 import os
 import signal

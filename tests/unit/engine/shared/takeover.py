@@ -4,8 +4,6 @@ Each process puts random keys as fast as it can. At fixed intervals the oldest o
 the helper, and a new process joins. At the end, the directory must hold every acknowledged write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import multiprocessing

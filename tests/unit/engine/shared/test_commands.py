@@ -1,7 +1,5 @@
 """The command line as a member of a shared directory. Unlike the other tests here, this one needs an extra."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Processes of a shared directory that die, stop, fork or are interrupted, and outside changes to the directory."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Members that write faster than the maintainer compacts, and maintainers that end in the middle of that work."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

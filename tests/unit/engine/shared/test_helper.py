@@ -3,8 +3,6 @@ that it reads.
 """
 
 # ruff: noqa: S301
-from __future__ import annotations
-
 import contextlib
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """A shared directory in common host programs: gunicorn, a notebook kernel, Celery and pytest-xdist."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

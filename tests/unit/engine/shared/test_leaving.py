@@ -1,7 +1,5 @@
 """Members and helpers that join and leave at the same time. Each test forces one order of events."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Several handles on one directory behave as one database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

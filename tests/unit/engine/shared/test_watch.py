@@ -1,7 +1,5 @@
 """`db.watch`, on a directory of one process and on a shared one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The state machine on a real engine: what a comparison with etcd cannot show."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing

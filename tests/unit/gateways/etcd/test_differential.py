@@ -1,7 +1,5 @@
 """The same random requests go to us and to a real etcd. Answers, revisions, errors and watch events must be equal."""
 
-from __future__ import annotations
-
 import queue
 import random
 from collections import Counter, defaultdict

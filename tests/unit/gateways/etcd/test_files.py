@@ -1,7 +1,5 @@
 """Snapshot files survive a round trip, and damaged ones are refused."""
 
-from __future__ import annotations
-
 import io
 import struct
 

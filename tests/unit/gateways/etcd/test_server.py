@@ -1,7 +1,5 @@
 """One server on real ports and a real disk: its directory, its options, its limits, and TLS."""
 
-from __future__ import annotations
-
 import datetime
 import runpy
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What `nokv etcd` makes of its flags, variables and file."""
 
-from __future__ import annotations
-
 import datetime
 import importlib
 import resource

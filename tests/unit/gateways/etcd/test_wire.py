@@ -1,7 +1,5 @@
 """The compiled encoders of the etcd server, against the protobuf library."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

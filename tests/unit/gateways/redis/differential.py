@@ -4,8 +4,6 @@ A template is a line of words. `a|b` chooses one of them, `[...]` is optional, `
 and a lower-case word is replaced by a random entry of WORDS. Some requests are then damaged to provoke errors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from random import Random

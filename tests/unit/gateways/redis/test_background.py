@@ -1,7 +1,5 @@
 """The gateway's background jobs do not disturb its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

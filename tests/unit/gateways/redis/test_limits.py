@@ -1,7 +1,5 @@
 """Commands give their usual answers on both sides of each limit on the size of a step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

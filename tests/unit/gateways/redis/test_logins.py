@@ -1,7 +1,5 @@
 """What a certificate's role allows, and what the logs show of logins and passwords."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """The round trips of rounds on a cluster, and which clients wait for them. A directory stands in for the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """In-process tests of the rows that store Redis data: models, costs, leftovers after a delete, and disk faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

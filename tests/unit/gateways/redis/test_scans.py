@@ -1,7 +1,5 @@
 """A scan ends, goes on where it was after a restart, and stores a bounded number of positions."""
 
-from __future__ import annotations
-
 import pytest
 
 import nokv

@@ -1,8 +1,6 @@
 """Seeded mixes of keys under `maxmemory`, in virtual time: space follows the data, and an eviction removes about what
 it must. A directory stands in for the cluster, as in test_rounds.py."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

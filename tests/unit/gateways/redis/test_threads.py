@@ -1,7 +1,5 @@
 """A command has the same reply and the same effects, whether it runs on the event loop or moves to a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """A minimal Redis client that exposes the protocol's replies exactly."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any, Self
 

@@ -1,7 +1,5 @@
 """`nokv check-history` rejects impossible histories and names the right line."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The checker itself: against histories with a known answer, and against brute force."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

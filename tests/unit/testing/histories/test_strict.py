@@ -1,7 +1,5 @@
 """The `strict` model, on known anomalies and against a search that tries every order."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import permutations

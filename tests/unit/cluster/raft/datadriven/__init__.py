@@ -12,8 +12,6 @@ for examples, and read `interaction.py` first. The comparison leaves out the wor
 (`wording.py`).
 """
 
-from __future__ import annotations
-
 from tests.unit.cluster.raft.datadriven.runner import Result, run_file, run_text
 from tests.unit.cluster.raft.datadriven.script import Case, ScriptError, parse
 

@@ -1,7 +1,5 @@
 """Runs the `confchange` and `quorum` scripts."""
 
-from __future__ import annotations
-
 from nokv.cluster.raft import (
     SingleChange,
 )

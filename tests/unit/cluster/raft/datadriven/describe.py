@@ -1,7 +1,5 @@
 """Formats Raft values as etcd-io/raft's tests print them."""
 
-from __future__ import annotations
-
 from nokv.cluster.raft import (
     ConfChangeKind,
     ConfState,

@@ -1,7 +1,5 @@
 """Runs `interaction` scripts, which drive RawNodes and control the delivery of each message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Runs one script, and compares its actual outputs with the expected ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parses script files into cases, with their arguments and expected outputs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The scripts of etcd-io/raft expect that library's log lines and error texts, and
 is every state, entry and message, each membership that a log line names, and where an error occurs.
 """
 
-from __future__ import annotations
-
 import re
 
 __all__ = ["without_wording"]
