@@ -12,8 +12,6 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["BlockingConnection", "Connection", "connect"]
-
 Answer = Callable[[bytes | None], None]
 """Called with the response message, or with None if the call failed."""
 

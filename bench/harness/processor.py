@@ -6,8 +6,6 @@ from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
-__all__ = ["process_counter", "process_seconds", "processor_ns", "total_ns"]
-
 
 def processor_ns(pid: int) -> Counter[str]:
     """Return the processor time of the process's threads in nanoseconds, summed by thread name."""

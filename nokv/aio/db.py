@@ -29,9 +29,6 @@ from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 from nokv.errors import Conflict
 
-__all__ = ["AsyncDB"]
-
-
 INLINE_RANGES_MAX = 256  # a thread looks into the conflict of a transaction that has read more
 
 

@@ -13,8 +13,6 @@ from nokv.engine.db import DB
 from nokv.engine.opening import open_db
 from nokv.env.paths import expand_home
 
-__all__ = ["async_form_of", "open"]
-
 Path = str | os.PathLike[str]
 
 THREADS = 4

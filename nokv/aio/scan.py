@@ -21,8 +21,6 @@ from nokv.api.arguments import as_bytes
 from nokv.env.ports import Buffer
 from nokv.errors import NoKVError, UsageError
 
-__all__ = ["AsyncIterator", "AsyncScan"]
-
 _Entry = tuple[tuple[bytes, bytes], int | None]
 """An item and its expiry time."""
 

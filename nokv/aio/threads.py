@@ -41,8 +41,6 @@ from nokv.engine.claims import TASK_WRITE, TaskWrite
 from nokv.engine.watch_hub import WatchHub
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Feed", "Host", "outcome", "threaded"]
-
 Key = object
 """The only key that a call concerns, in any family, or None if it may concern several."""
 

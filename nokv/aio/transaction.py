@@ -24,8 +24,6 @@ from nokv.env.ports import Buffer
 if TYPE_CHECKING:
     from nokv.api.typed_method import TransactionTypedMethod
 
-__all__ = ["AsyncTransaction"]
-
 
 class AsyncTransaction:
     """A transaction that `async with` commits, or rolls back if the block raises. Its calls run one at a time.

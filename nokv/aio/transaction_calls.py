@@ -13,9 +13,6 @@ from nokv._ext.typed.scans import WrappedScan
 from nokv.aio.threads import Host
 from nokv.api.types import FamilyLike
 
-__all__ = ["TransactionCalls", "TransactionScan"]
-
-
 SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
 _NO_LOCK = nullcontext()
 

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from nokv._ext.read.scan import Scan
     from nokv.api.zones import ZoneCheck
 
-__all__ = ["DirectoryTransactionTyped", "DirectoryTyped", "blocking_family"]
-
 
 def blocking_family(family: Any) -> FamilyLike:
     """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.

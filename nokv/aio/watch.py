@@ -13,8 +13,6 @@ from nokv.api.units import seconds
 from nokv.engine.watch import Watcher
 from nokv.engine.watch_hub import WatchHub
 
-__all__ = ["AsyncWatcher"]
-
 BATCH_MAX = 256
 """Other tasks get to run after this many changes, even if more are ready."""
 CATCH_UP_S = 0.001

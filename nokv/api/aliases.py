@@ -6,8 +6,6 @@ from typing import Any
 
 from nokv.errors import UsageError
 
-__all__ = ["without_alias"]
-
 
 def without_alias(kind: Any) -> Any:
     """Return the type behind an alias such as `Id` or `Pair[int]`, and any other object as it is.

@@ -14,31 +14,6 @@ from nokv.api.numeric import python_scalar
 from nokv.api.types import Buffer, BytesLike, Isolation, Range
 from nokv.errors import BytesRequired, Conflict, NotFound, UsageError
 
-__all__ = [
-    "IN_MEMORY",
-    "VERSION_MAX",
-    "as_bytes",
-    "buffer_of",
-    "check_bulk",
-    "check_isolation",
-    "check_same_database",
-    "check_sequence",
-    "check_version",
-    "copied",
-    "copied_pair",
-    "copied_pairs",
-    "deleted_range",
-    "is_empty",
-    "missing_key",
-    "range_after",
-    "scan_range",
-    "several",
-    "successor",
-    "unbounded_delete",
-    "wrong_version",
-]
-
-
 VERSION_MAX = (1 << 63) - 1
 IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
 """The kinds of pairs that can be iterated without running the program's code or waiting."""

@@ -10,8 +10,6 @@ from functools import lru_cache
 from tokenize import TokenError
 from typing import Any, NamedTuple
 
-__all__ = ["decode_array", "encode_array"]
-
 HEADERS_CACHED_MAX = 256  # Beyond this many dtypes or headers, numpy handles the least recently used one again.
 _VERSION_1 = b"\x93NUMPY\1\0"  # numpy writes a later version only if the header is too long, or is not Latin-1
 _HEADER_START = len(_VERSION_1) + 2  # after the length of the header

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     )
     from nokv.api.zones import ZoneCheck
 
-__all__ = ["AsyncTyped", "ClusterTransactionTyped", "TransactionTyped"]
-
 
 Step = Callable[[Any, Any], Awaitable[Any]]
 """A function of a transaction and a family."""

@@ -6,8 +6,6 @@ from typing import Any, Self
 
 from nokv.api.types import Timeout
 
-__all__ = ["AsyncTypedWatcher", "Change", "ChangeCodec", "TypedChange", "TypedWatcher"]
-
 
 @dataclass(slots=True)
 class Change:

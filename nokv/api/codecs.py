@@ -16,8 +16,6 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from nokv._ext.typed.parts import Parts
 
-__all__ = ["Codec", "key_codec", "value_codec"]
-
 _OTHERS = "a module such as json, or a pair of functions (encode, decode)"
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 from nokv.api.aliases import without_alias
 
-__all__ = ["Declared"]
-
 _WRAPPERS = (typing.Annotated, typing.Union, typing.Final, typing.Required, typing.NotRequired, typing.ReadOnly)
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
 

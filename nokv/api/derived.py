@@ -14,24 +14,6 @@ from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
 from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
 
-__all__ = [
-    "DONE",
-    "MISSING",
-    "AsyncTransactionMethods",
-    "Done",
-    "TransactionHooks",
-    "TransactionMethods",
-    "count_async_rows",
-    "count_rows",
-    "popped",
-    "refuse_coroutine",
-    "run_async_transaction",
-    "run_transaction",
-    "update_batches",
-    "update_pairs",
-]
-
-
 COUNTED_AT_ONCE = 4096
 """`count` fetches this many keys at a time."""
 UPDATE_BYTES = 4 << 20

@@ -4,8 +4,6 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["MILLISECOND_NS", "SECOND_NS", "duration_ns", "parse_duration_ms"]
-
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1000 * MILLISECOND_NS
 _UNITS_NS = {

@@ -17,8 +17,6 @@ from typing import Any
 
 from nokv.api.declared import Declared
 
-__all__ = ["COLLECTIONS", "attributes", "difference", "is_record"]
-
 COLLECTIONS = (list, tuple, deque, set, frozenset)
 _ABSENT = object()
 _PYDANTIC_BOOKKEEPING = "__pydantic_fields_set__"

@@ -16,8 +16,6 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple, Self, TypedDict
 
-__all__ = ["NO_TARGET", "Hint", "HintRow", "Needs", "Target", "aimed"]
-
 
 class Needs(Enum):
     """The options with which a hint's command is told the user's target."""

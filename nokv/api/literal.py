@@ -16,17 +16,6 @@ from functools import cache
 
 from nokv.errors import UsageError
 
-__all__ = [
-    "format_literal",
-    "has_form",
-    "json_bytes",
-    "parse_literal",
-    "printable",
-    "printable_json",
-    "quote_bytes",
-    "quote_text",
-]
-
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
 """A word without blanks, quotes, backslashes or the shell's | > and ; that does not begin with $, @ or a hyphen."""
 _ASCII_CONTROL = r"[\x00-\x1f\x7f]"

@@ -24,8 +24,6 @@ from nokv.api.ranges import contains, merged, widened
 from nokv.api.types import Range
 from nokv.errors import AmbiguousTimestamp, Conflict, UsageError
 
-__all__ = ["HOLD_S_MAX", "QUICK_S", "REMOTE_QUICK_ATTEMPTS", "Losses", "check_attempts"]
-
 FREE_ATTEMPTS = 3
 """After this many losses a call gets priority if they have wasted WASTED_S, or if half of its attempts are gone.
 

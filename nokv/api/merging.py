@@ -22,9 +22,6 @@ from threading import get_ident
 from types import FrameType
 from typing import Any, NamedTuple, cast
 
-__all__ = ["CopyableKeys", "copies", "drop_copy", "pair_for_copy"]
-
-
 _CallSite = tuple[FrameType, int] | None
 """A running function and the offset of its current instruction, or None if only compiled code runs in the thread."""
 

@@ -12,8 +12,6 @@ from typing import Any
 
 from nokv.errors import UsageError
 
-__all__ = ["Addition", "CounterFormat", "addition", "converted", "from_decimal", "python_scalar", "whole_number"]
-
 DECIMAL_BYTES = b"+-.0123456789eE"
 
 

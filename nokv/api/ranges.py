@@ -11,8 +11,6 @@ from operator import itemgetter
 from nokv.api.arguments import successor
 from nokv.api.types import Range
 
-__all__ = ["coarsened", "contains", "first_overlap", "merged", "widened"]
-
 BOUND_BYTES_MAX = 96
 """`coarsened` cuts the bounds of ranges to this length."""
 _FIRST = itemgetter(0)

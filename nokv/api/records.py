@@ -22,8 +22,6 @@ from nokv.api.shapes import msgspec_shape, pydantic_shape
 from nokv.api.unix_times import msgspec_times, pydantic_times
 from nokv.errors import UsageError
 
-__all__ = ["plain_json", "record_codec", "spell_floats"]
-
 Functions = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
 

@@ -9,8 +9,6 @@ from nokv._ext.typed.rows import REFUSALS
 from nokv.api.numeric import converted, python_scalar
 from nokv.errors import SchemaMismatch, UsageError
 
-__all__ = ["Refusals"]
-
 _OTHER_KIND = "`raw` reads it as bytes; keep different kinds in different families"
 
 

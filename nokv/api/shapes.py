@@ -15,8 +15,6 @@ from uuid import UUID
 
 from nokv._ext.typed.shapes import Shape
 
-__all__ = ["msgspec_shape", "pydantic_shape"]
-
 _HEAP_TYPE = 1 << 9  # the flag of a class that a `class` statement has made
 _PYDANTIC_SCALARS = {kind.__name__.lower(): kind for kind in (str, int, float, bool, date, datetime, UUID)}
 _PYDANTIC_NOTES = {"type", "metadata", "ref", "microseconds_precision"}

@@ -2,8 +2,6 @@
 
 from typing import NotRequired, TypedDict
 
-__all__ = ["Stats"]
-
 
 class EntryStats(TypedDict):
     memtable: int

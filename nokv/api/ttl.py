@@ -4,8 +4,6 @@ from nokv.api.numeric import python_scalar
 from nokv.api.types import Ttl, timedelta
 from nokv.errors import UsageError
 
-__all__ = ["milliseconds"]
-
 _MILLISECOND = timedelta(milliseconds=1)
 
 

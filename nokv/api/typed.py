@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     )
     from nokv.api.zones import ZoneCheck, ZoneRule
 
-__all__ = ["FamilyWithin", "Leading", "Range", "Typed", "View", "is_batch", "updated_pairs"]
-
 
 Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""

@@ -7,8 +7,6 @@ before a type in each list of overloads, because pyright takes a module for a `t
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-__all__ = ["async_transaction_typed", "async_typed", "blocking_typed", "typed_method"]
-
 if TYPE_CHECKING:
     from typing import Protocol, TypeVar, overload
 

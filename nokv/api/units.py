@@ -6,8 +6,6 @@ from nokv.api.numeric import python_scalar
 from nokv.api.types import timedelta
 from nokv.errors import UsageError
 
-__all__ = ["byte_count", "seconds"]
-
 NUMBER_CHARS_MAX = 20
 """This is enough for any size of 64 bits, and keeps the float finite."""
 

@@ -15,8 +15,6 @@ from typing import Any
 from nokv._ext.typed.parts import leading_parts
 from nokv.errors import UsageError
 
-__all__ = ["ZoneCheck", "ZoneRule", "rule_for_any_key"]
-
 NAIVE, AWARE = b"n", b"t"
 OTHER_TAG = {NAIVE: AWARE, AWARE: NAIVE}
 LENGTH_FIRST, LENGTH_END = b"\x79", b"\x89"  # the length bytes that the microseconds of the years 1 to 9999 can have

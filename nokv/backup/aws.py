@@ -14,8 +14,6 @@ from typing import Any
 
 from nokv.errors import NotAllowed, Unavailable, UsageError
 
-__all__ = ["Settings", "s3_settings"]
-
 _CLIENT_OPTIONS = ("allow_invalid_certificates", "proxy_url", "proxy_ca_certificate", "proxy_excludes", "user_agent")
 _TRUE = ("1", "true", "on", "yes", "y")  # as obstore reads a boolean
 

@@ -11,8 +11,6 @@ from urllib.parse import urlsplit
 from nokv.backup.aws import Settings
 from nokv.errors import UsageError
 
-__all__ = ["azure_settings"]
-
 _CONNECTION = "AZURE_STORAGE_CONNECTION_STRING"
 _CREDENTIALS = ("account_key", "access_key", "master_key", "sas_key", "sas_token", "token", "skip_signature")
 _VARIABLES_HINT = f"set AZURE_STORAGE_ACCOUNT with AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN, or set {_CONNECTION}"

@@ -13,9 +13,6 @@ from nokv.env.clock import SystemClock
 from nokv.env.ports import Clock
 from nokv.env.threads import ShieldedThread
 
-__all__ = ["Ports", "has_ended", "in_background", "in_parallel", "result_of"]
-
-
 SIGNAL_CHECK_S = 0.2
 # `in_parallel` starts no further item while this many, or more than this many bytes of them, are under way.
 PARALLEL_MAX = 16

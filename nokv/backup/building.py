@@ -22,8 +22,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import write_synced
 from nokv.errors import Locked, PreconditionFailed
 
-__all__ = ["building", "check_free"]
-
 MAGIC = "NoKV is making a database here. After an interruption, run the same command again.\n"
 _WORK = "work"  # holds the database, and any scratch folders that the caller puts beside it
 

@@ -15,8 +15,6 @@ from nokv.engine.sst.writing import WrittenTable, write_table
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.env.ports import Files
 
-__all__ = ["FamilyRow", "directory_ids", "level_for", "new_history_sequence", "write_database"]
-
 FamilyRow = tuple[int, bytes, bytes, int | None]
 """(family id, key, value, expires_at_ms)"""
 

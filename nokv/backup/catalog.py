@@ -31,30 +31,6 @@ from nokv.backup.times import format_time
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = [
-    "ABANDONED",
-    "COMMITTED",
-    "DISMISSED",
-    "FOLLOWED",
-    "MARKERS",
-    "PRUNED",
-    "RUNNING",
-    "STARTED",
-    "Catalog",
-    "Freshness",
-    "choose",
-    "choose_by_id",
-    "choose_source",
-    "describe",
-    "freshness",
-    "is_marker",
-    "newest",
-    "next_id_ms",
-    "read_catalog",
-    "read_histories",
-    "source_tag",
-]
-
 STARTED = "STARTED"  # a backup writes it first
 COMMITTED = "COMMITTED"  # a backup writes it last
 RUNNING = "RUNNING"  # release 0.3.0 wrote it first, and committed by deleting it

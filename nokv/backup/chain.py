@@ -27,31 +27,6 @@ from nokv.cluster.timestamps import compose, physical_ms
 from nokv.engine.directory.ancestry import Stretch, decode_stretches, encode_stretch
 from nokv.errors import Corruption
 
-__all__ = [
-    "BATCH_HEADER",
-    "CHAINS_WATCHED",
-    "END",
-    "HEARTBEAT_S",
-    "RESUMED",
-    "SILENCE_S_MAX",
-    "Chain",
-    "Changes",
-    "Ending",
-    "Entry",
-    "Link",
-    "Span",
-    "decode_changes",
-    "delete_chain",
-    "download_changes",
-    "encode_changes",
-    "end_of_ms",
-    "last_changes",
-    "newest_chain",
-    "read_chain",
-    "read_tip",
-    "why_blurred",
-]
-
 HEARTBEAT_S = 720.0
 """An idle follower stores an empty object and checks its base this often, which makes ten requests an hour."""
 SILENCE_S_MAX = 900.0

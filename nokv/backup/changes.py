@@ -27,8 +27,6 @@ from nokv.backup.storage import Storage, read_checked
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-__all__ = ["Page", "Run", "Source", "is_mostly_stale", "read_runs", "runs_to_keep", "store_run"]
-
 Page = tuple[int, Iterable[tuple[bytes, bytes] | Row]]
 """The id of a family, and any number of its rows. A row that never expires may be a pair."""
 

@@ -26,8 +26,6 @@ from nokv.rpc.tls import load_tls
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["ClusterReader", "is_recovered", "name_of_cluster", "read_regions"]
-
 
 def name_of_cluster(client: Any) -> str:
     """Return the default name of the source. The client must have reached its cluster, to know the id."""

@@ -12,8 +12,6 @@ from nokv.cluster.keyspace import Keyspace, in_area
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["KeyRange", "Page", "divide", "read_ahead"]
-
 REGIONS_AT_ONCE = 2  # the one that is being read, and the next
 PAGES_AHEAD_MAX = 4  # per region, of at most about 2 MiB each; at this limit the region's scan waits
 

@@ -45,8 +45,6 @@ from nokv.cluster.raftstore.meta import undated
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NotSupported, PreconditionFailed, RetryError, Unavailable, UsageError, WrongCluster
 
-__all__ = ["Backlog", "ClusterTail", "Translator"]
-
 POLL_S = 1.0
 TIMEOUT_S = 5.0
 BASE_TIMEOUT_S = 30.0

@@ -8,8 +8,6 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.rpc.tls import Tls
 
-__all__ = ["check_issued"]
-
 EARLIEST_MS = 1_577_836_800_000  # 2020: no cluster is older
 
 

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from nokv.backup.cluster import ClusterReader
     from nokv.backup.stopped_store import StoreReader
 
-__all__ = ["ClusterCopy", "collapse"]
-
 SAY_EVERY_S = 5.0
 
 

@@ -25,8 +25,6 @@ from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["Changes", "Copy"]
-
 SAY_EVERY_S = 2.0
 SLACK_MS = 10_000
 """The expiry times of equal values may differ by this much, because etcd counts whole seconds and clocks differ."""

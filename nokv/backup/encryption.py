@@ -22,8 +22,6 @@ from nokv.backup.storage import CHANGES, ENCRYPTED, KEY_OBJECT, FolderStorage, S
 from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, NotAllowed, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["EncryptedStorage", "make_key_file", "read_key_file", "unwrap_key", "wrap_key"]
-
 KEY_BYTES = 32
 VERSION = 1
 _HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 << 10, 16  # the layout of a Cobblestone message

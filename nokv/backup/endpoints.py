@@ -18,8 +18,6 @@ from nokv.errors import NotFound
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["DirectoryEndpoint", "Endpoint", "ResumeMarker", "ServerEndpoint"]
-
 
 class DirectoryEndpoint:
     """A directory as source or target. `name` is for messages, and the user types `short_name` to confirm a loss."""

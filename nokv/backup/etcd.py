@@ -17,8 +17,6 @@ from nokv.errors import Busy, Corruption
 from nokv.gateways.etcd.core.dump import Change, Dump
 from nokv.gateways.etcd.member.directory import dump_directory, load_directory
 
-__all__ = ["bump", "import_member"]
-
 ATTEMPTS_MAX = 50
 DAMAGED_COPIES_MAX = 5  # a copy of a log that is being written can look damaged, but not each time
 

@@ -40,8 +40,6 @@ from nokv.errors import (
     UsageError,
 )
 
-__all__ = ["Follower", "follow_cluster", "follow_directory"]
-
 STEP_S = 0.025
 CHAIN_OBJECTS_MAX = 4 * 3600
 """A new base begins when a chain has this many objects, which is four hours of one a second."""

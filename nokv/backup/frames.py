@@ -14,8 +14,6 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.rows import join_parts, split_parts
 from nokv.errors import Corruption
 
-__all__ = ["FRAME_BYTES", "FrameWriter", "decode_frame", "encode_frame", "read_frames"]
-
 VERSION = 1
 FRAME_BYTES = 1 << 20  # a writer ends a frame when its keys and items reach this size
 FRAME_ENTRIES = 1024  # or this number, because a backup keeps one decoded frame of each run

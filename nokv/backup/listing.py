@@ -17,26 +17,6 @@ from nokv.engine.directory.history import check_fields
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
 
-__all__ = [
-    "BACKUP_FILE",
-    "EARLIER",
-    "FORMAT",
-    "HISTORIES_FORMAT",
-    "ID",
-    "RUNS_FORMAT",
-    "RUN_FILE",
-    "SIZE_MAX",
-    "Backup",
-    "BackupFile",
-    "Fork",
-    "Lineage",
-    "decode_backup",
-    "encode_backup",
-    "id_ms",
-    "id_time",
-    "run_file",
-]
-
 BACKUP_FILE = "BACKUP.json"
 FORMAT = 5
 HISTORIES_FORMAT = 4

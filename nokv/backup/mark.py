@@ -7,8 +7,6 @@ from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
 from nokv.rpc.tls import load_tls
 
-__all__ = ["mark"]
-
 
 def mark(coordinators: Sequence[str], *, tls_dir: str | None = None) -> int:
     """Return a timestamp whose versions the cluster keeps for ten minutes.

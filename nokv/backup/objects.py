@@ -19,9 +19,6 @@ from nokv.backup.storage import CHANGES, PIECE_BYTES, Archived, Stored, identity
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, Forked, NoKVError, NotAllowed, NotFound, NotTrusted, Unavailable, UsageError
 
-__all__ = ["ObjectStorage", "parse_url"]
-
-
 URL_OPTIONS = {"s3": ("endpoint", "region", "profile"), "gs": (), "az": ("endpoint", "account_name")}
 TIMEOUTS_S = (20.0, 60.0, 300.0)  # a request that times out is repeated with the next one, because the link may be slow
 PAUSES_S = (1.0, 2.0, 4.0, 8.0)  # between the attempts after other failures

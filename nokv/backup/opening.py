@@ -15,8 +15,6 @@ from nokv.engine.opening import open_frozen
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 
-__all__ = ["open_directory", "open_for_keys", "require_readable"]
-
 
 def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
     """Open a directory for a command. Only `create` makes a new one, at a path that is missing or empty.

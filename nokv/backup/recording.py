@@ -36,8 +36,6 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.ancestry import Stretch
 from nokv.errors import Busy, NoKVError, NotAllowed, NotFound, NotSupported, PreconditionFailed, RetryError, Unavailable
 
-__all__ = ["ChainWriter", "Recording", "Session"]
-
 OBJECT_S = 0.95  # a little less than a second, so that each poll of a cluster makes an object
 OBJECT_BYTES = 4 << 20  # an object ends early at this size, before compression
 ENTRY_BYTES = 100  # the memory of an entry beside its content

@@ -43,8 +43,6 @@ from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
 if TYPE_CHECKING:
     from nokv.backup.upload import Progress
 
-__all__ = ["Point", "Summary", "check_chain", "joined_spans", "line_spans", "locate", "replay", "summarise"]
-
 BATCH_BYTES = 1 << 20  # replayed writes are gathered up to this size
 _PUT, _EXPIRING_PUT = 1, 2  # kinds of operations (docs/internals/formats/write_batch.md)
 _EXPIRY_BYTES = 8

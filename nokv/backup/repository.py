@@ -7,8 +7,6 @@ from nokv.backup.storage import FolderStorage, Storage
 from nokv.env.paths import local_path
 from nokv.errors import UsageError
 
-__all__ = ["Repository", "open_storage"]
-
 Repository = str | os.PathLike[str] | Storage
 """A repository: its path, its URL, or its open storage."""
 

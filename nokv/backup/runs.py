@@ -29,8 +29,6 @@ from nokv.engine.sst.writing import new_builder
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-__all__ = ["Delete", "Row", "RunKeys", "RunWriter"]
-
 # These are plain tuples, because compiled loops (nokv/_ext/base/rows.pyx) build and read one for each row of a backup.
 Row = tuple[bytes, bytes, int | None]
 """(key, value, expires_at_ms)"""

@@ -47,8 +47,6 @@ if TYPE_CHECKING:
     from nokv.api.types import Row
     from nokv.engine.db import DB
 
-__all__ = ["StoreReader"]
-
 PAGE_BYTES = 2 << 20
 
 

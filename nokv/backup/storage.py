@@ -14,24 +14,6 @@ from nokv.backup.listing import ID, BackupFile
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, NotFound, PreconditionFailed
 
-__all__ = [
-    "CHANGES",
-    "ENCRYPTED",
-    "KEY_OBJECT",
-    "PIECE_BYTES",
-    "UNFINISHED_SUFFIX",
-    "Archived",
-    "FolderStorage",
-    "Storage",
-    "Stored",
-    "holds",
-    "identity_of",
-    "list_backups",
-    "read_checked",
-    "write_new",
-    "write_once",
-]
-
 PIECE_BYTES = 8 << 20
 CHANGES = "changes"
 """`backup follow` stores the writes that come after a backup in CHANGES/BASE_ID/NAME (chain.py). That backup is their

@@ -39,8 +39,6 @@ from nokv.env.files import OsFiles, disk_space
 from nokv.env.ports import Clock
 from nokv.errors import Busy, ModeError, NoKVError, NotSupported
 
-__all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
-
 READ_BYTES = 4 << 20  # the changes that one read returns, unless a single batch is larger
 POLL_S = 0.025  # a program may create a segment and remove it again within little more than this
 BLUR_MS_MAX = 1000  # writes whose time is known less precisely than this leave a gap

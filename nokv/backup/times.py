@@ -10,8 +10,6 @@ from nokv.api.durations import MILLISECOND_NS, duration_ns, parse_duration_ms
 from nokv.cluster.timestamps import compose
 from nokv.errors import UsageError
 
-__all__ = ["format_time", "parse_seconds", "parse_timestamp"]
-
 _NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")  # a leading @ is allowed, as by `date -d`
 _COMPACT_DATE = re.compile(r"20[0-9]{6}([0-9]{6})?")  # YYYYMMDD or YYYYMMDDhhmmss
 _UTC = re.compile(r" ?(UTC|GMT)$")  # the only names of zones that are unambiguous

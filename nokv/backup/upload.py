@@ -41,8 +41,6 @@ from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
 
-__all__ = ["Created", "Progress", "Say", "Upload", "has_exited", "owner_record", "process_space", "read_owner"]
-
 Say = Callable[[str], None]
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the bytes expected in all, which is an estimate while a backup is being made."""

@@ -60,8 +60,6 @@ if TYPE_CHECKING:
     from nokv.api import Transaction
     from nokv.cache.memoize.memo import Memo, Memoized
 
-__all__ = ["Cache", "MemoBacking", "atomically", "entries_of", "exclusively", "open_cache", "portable_serializer"]
-
 type Expire = float | timedelta | None
 
 STORED: Any = ...  # the default of a setting: what the cache has stored

@@ -12,8 +12,6 @@ import os
 import sys
 import weakref
 
-__all__ = ["argument_name", "class_name", "find_class", "stored_name"]
-
 _unlisted: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 """The classes that cannot be found through their module, by their stored names."""
 _first_owners: dict[str, weakref.ref[type]] = {}

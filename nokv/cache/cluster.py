@@ -17,9 +17,6 @@ from nokv.env.hosts import threads_are_safe
 from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
-__all__ = ["ClusterStore"]
-
-
 IDLE_ROUNDS_MAX = 20  # the thread ends after this many rounds without a read
 
 

@@ -22,25 +22,6 @@ from nokv.errors import Corruption, UsageError
 if TYPE_CHECKING:
     import ast
 
-__all__ = [
-    "HEAD_BYTES",
-    "MISSING",
-    "Exact",
-    "Malformed",
-    "Pickled",
-    "Record",
-    "Serializer",
-    "decode_key",
-    "decode_value",
-    "encode_entry",
-    "encode_key",
-    "entry_details",
-    "long_key",
-    "make_serializer",
-    "renewed",
-    "stable_repr",
-]
-
 MISSING: Any = object()  # the default of a read, by which a caller tells a miss from a stored None
 
 # The kinds of entries. The high four bits are the format's version.

@@ -62,9 +62,6 @@ from nokv.errors import (
     Unavailable,
 )
 
-__all__ = ["FOLDER_MODE", "DirectoryStore"]
-
-
 FOLDER_MODE = 0o700  # of a folder that the cache creates, because it may hold sessions
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
 CULL_BYTES_MIN = 1024  # `cull` treats a smaller size limit as this one

@@ -14,8 +14,6 @@ from nokv.errors import Corruption, UsageError
 if TYPE_CHECKING:
     from pathlib import Path
 
-__all__ = ["NotImported", "databases", "query", "require_no_entries"]
-
 DATABASE_FILE = "cache.db"
 
 

@@ -10,8 +10,6 @@ from nokv.cache.cache import Cache
 from nokv.env.locks import interrupt_safe
 from nokv.errors import NotFound
 
-__all__ = ["Backend"]
-
 IGNORED_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")  # Django's own; `size_limit` takes their place
 
 # Django makes a backend for each thread or task, and closes it after each request. All of them share one open cache.

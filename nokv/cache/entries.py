@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["ROWS_PER_TRANSACTION", "Entries", "Unpacked"]
-
 type Unpacked = tuple[Any, float | None, Any]  # the value, the expiry in Unix seconds, and the tag
 
 SHORT_NAME_BYTES = 50_000  # a name of this length fits wherever the cache is

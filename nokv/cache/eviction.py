@@ -7,8 +7,6 @@ the end of a round, the census gives the cutoff for the next one.
 
 from typing import NamedTuple
 
-__all__ = ["Census", "Cutoff", "Slice"]
-
 ACCESS_TIMES_MAX = 256  # beyond this number, neighbouring access times are counted together
 
 

@@ -48,8 +48,6 @@ from nokv.env.files import OsFiles
 from nokv.env.whole import write_synced
 from nokv.errors import Busy, Corruption, NoKVError, NotFound
 
-__all__ = ["replace_generation"]
-
 LOCK_S = 60.0  # how long to wait for another process that replaces the database
 PAUSE_S = 0.01  # between the attempts to take its lock
 NOTICE_S = 0.05  # a process whose control page has been removed notices that before it writes after this time

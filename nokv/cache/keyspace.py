@@ -7,9 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-__all__ = ["MARK", "FamilyKeys", "database_of", "key_prefix"]
-
-
 MARK = b"\xffcache\xc1\x02"  # it is not UTF-8, and its last byte is the version of the layout
 KEY_METHODS = ("get", "get_many", "scan", "count", "put", "put_many", "delete", "delete_range")
 

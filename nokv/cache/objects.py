@@ -26,8 +26,6 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from nokv.api.records import Functions
 
-__all__ = ["COLUMNS", "UnknownClass", "Use", "column_parts", "describe", "numpy_parts", "restore", "standard_parts"]
-
 Parts = list[Any]
 COLUMNS = "dataclasses"
 

@@ -31,8 +31,6 @@ from zoneinfo import ZoneInfo
 from nokv.api.equality import COLLECTIONS, is_record
 from nokv.cache.classes import class_name
 
-__all__ = ["changed_type", "key_json", "supplement", "with_supplement"]
-
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 # A record's field may hold a whole number in place of its declared type. It comes back as an equal number of that type.

@@ -5,16 +5,6 @@ from typing import Any
 
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 
-__all__ = [
-    "SIZE_LIMIT_DEFAULT",
-    "SIZE_LIMIT_MIN",
-    "Settings",
-    "cull_limit_of",
-    "decode_settings",
-    "encode_settings",
-    "limit_of",
-]
-
 Settings = dict[str, Any]
 
 SIZE_LIMIT_DEFAULT, SIZE_LIMIT_MIN = 1 << 30, 1 << 20

@@ -29,8 +29,6 @@ from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.folder import Word
 from nokv.env.ownership import PARTIAL
 
-__all__ = ["DiskSpace"]
-
 # Writers wait above this multiple of the size limit. What is left up to 1.3 is for the files that the engine is just
 # writing, and for the writes of processes that have not measured yet.
 FULL_FROM = 1.15

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["Batch", "Store", "log", "scan"]
-
 
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
 # The interval at which a process fetches the settings and the access time. It is long, because each fetch makes a

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["QUANTA_PER_LIMIT", "Sweeper", "engine_options", "stored_access_time", "stored_size"]
-
 TICKS_PER_LIMIT = 64  # the access time rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
 QUANTA_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once

@@ -14,8 +14,6 @@ from nokv.engine.server_api import compact_reporting
 from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
-__all__ = ["compact_with_progress"]
-
 POLL_S = 1.0
 """The time between two readings of the counters."""
 ASK_S = 5.0

@@ -22,8 +22,6 @@ except ModuleNotFoundError as error:
 
 from nokv.errors import UsageError
 
-__all__ = ["config_query", "main", "run"]
-
 Row = dict[str, Any]
 
 

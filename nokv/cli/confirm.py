@@ -9,8 +9,6 @@ import click
 from nokv.cli.output import note
 from nokv.errors import PreconditionFailed
 
-__all__ = ["ask_name", "ask_yes", "at_terminal", "confirm_option", "dry_run_option", "name_of", "wants_name"]
-
 confirm_option = click.option(
     "--confirm", default="", metavar="NAME", help="Confirm in advance by giving the name that the prompt would ask for."
 )

@@ -9,8 +9,6 @@ from nokv.errors import NoKVError, NotFound, UsageError
 if TYPE_CHECKING:
     from pathlib import Path
 
-__all__ = ["Connection", "connection_names", "connection_of", "connections_path", "is_connection_name"]
-
 _EXAMPLE = 'a connection has the lines [NAME], address = "HOST:PORT" and perhaps tls_dir = "FOLDER"'
 
 

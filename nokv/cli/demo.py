@@ -24,8 +24,6 @@ from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 
-__all__ = ["main"]
-
 
 @click.command()
 @click.option("--data", type=click.Path(), envvar="DEMO_DATA", help="Load this directory, .jsonl file or .csv file.")

@@ -13,8 +13,6 @@ from nokv.errors import NoKVError
 from nokv.local import checkup
 from nokv.local.checkup import OK, PROBLEM, Finding
 
-__all__ = ["doctor"]
-
 USUAL_ADDRESSES = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:20160")
 """The default addresses of a coordinator, a meta-root and a store."""
 

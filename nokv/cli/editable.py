@@ -14,8 +14,6 @@ from nokv.cli.shapes import BYTES, INT, JSON_SHAPES, TEXT, value_shape
 from nokv.cluster.keytext import parse_typed, typed_text
 from nokv.errors import UsageError
 
-__all__ = ["from_editable", "laid_out", "to_editable"]
-
 # One token of valid JSON, without the white space around it. The alternatives are, in this order: a string with its
 # escapes; an empty object; an empty array; one bracket, comma or colon; and a number, true, false or null. An empty
 # object or array counts as one token so that it stays on one line.

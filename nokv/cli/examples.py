@@ -3,8 +3,6 @@
 `data` is a database directory, and `c` is the directory of a local cluster.
 """
 
-__all__ = ["epilog_of"]
-
 # The key is "module:attribute" of the command, without the package. Each example leaves out the word `nokv`.
 EXAMPLES = {
     "keys:get": ["get user:1 --db data", "get user:1 user:2 --db c"],

@@ -6,8 +6,6 @@ import nokv
 from nokv.cli.target import current_coordinators, current_tls_dir
 from nokv.errors import NoKVError
 
-__all__ = ["current_family_names"]
-
 TIMEOUT_S = 2.0
 _NAMES = "nokv.cli.family_names"
 

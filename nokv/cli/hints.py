@@ -16,8 +16,6 @@ from nokv.api.hints import Hint, Needs
 from nokv.cli.locations import resolve_target
 from nokv.errors import NoKVError
 
-__all__ = ["COMMAND", "completed", "parse"]
-
 COMMAND = re.compile(r"(?<![\w./-])(?<!, )nokv ((?:'[^']*'|[^'`;])+?)(?=$|[`;]|  #| &&)")
 """Finds a command that ends a clause, unless it is only the last item of a list.
 

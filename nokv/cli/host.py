@@ -12,8 +12,6 @@ import click
 if TYPE_CHECKING:
     from nokv.api import Keyspace, Store, Transaction
 
-__all__ = ["PROMPT_VARIABLE", "Data", "Host", "at_prompt", "current_host"]
-
 PROMPT_VARIABLE = "NOKV_AT_PROMPT"
 """The shell sets this for a command that was typed at its prompt and runs in a child process."""
 

@@ -13,8 +13,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["main"]
-
 MODULES = (
     "nokv.rpc.forks",  # It comes before grpc, whose import it prepares.
     "encodings.idna",

@@ -10,8 +10,6 @@ import click
 
 from nokv.cli.theme import paint, paint_states
 
-__all__ = ["columns", "cut", "fit_table", "fit_text", "padded", "width_of"]
-
 LAST_COLUMN_MIN = 18
 """A table is printed as records if its last column would get fewer cells than this, and needs more."""
 # The label at the start of a line: a few characters before a gap, such as "warning  ", or a word such as "hint: ".

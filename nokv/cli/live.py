@@ -17,8 +17,6 @@ import click
 from nokv.cli.layout import cut, padded, width_of
 from nokv.cli.theme import paint
 
-__all__ = ["interval_option", "show_live", "times_option"]
-
 interval_option = click.option(
     "-n",
     "--interval",

@@ -12,8 +12,6 @@ from nokv.cli.streams import shield_output_from
 from nokv.env.paths import expand_home
 from nokv.errors import NotFound
 
-__all__ = ["NAMED_TLS_DIR", "Location", "resolve_target", "use_target"]
-
 NAMED_TLS_DIR = "nokv.cli.named_tls_dir"
 """The key under which `use_target` leaves the certificate in the context of the running command."""
 

@@ -32,8 +32,6 @@ from nokv.rpc.region import Region
 if TYPE_CHECKING:
     from nokv.admin.maintenance.lost_regions import RegionLoss, RegionsRecovered
 
-__all__ = ["describe", "fill_steps", "range_text", "unfinished"]
-
 
 def describe(loss: RegionLoss, store_id: int) -> dict[str, Any]:
     """Describe what the recovery of one region keeps and loses."""

@@ -50,18 +50,6 @@ from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-__all__ = [
-    "Interrupted",
-    "LazyGroup",
-    "cli",
-    "explained",
-    "main",
-    "report_error",
-    "report_failure",
-    "run",
-    "run_command",
-]
-
 
 class LazyGroup(click.Group):
     """A group that imports a subcommand's module only when that subcommand runs or prints its own help.

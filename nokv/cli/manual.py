@@ -17,8 +17,6 @@ from nokv.cli.output import counted
 from nokv.cli.tree import context_of, every_command, summaries
 from nokv.errors import NotFound
 
-__all__ = ["completion", "help_", "man", "man_page"]
-
 EXIT_CODES = {
     "0": "Success.",
     "1": "Failure.",

@@ -6,8 +6,6 @@ from typing import NoReturn
 
 from nokv._version import __version__
 
-__all__ = ["exit_without_extra"]
-
 HELP = """Usage: {program} [--version] [--help]
 
 The library `nokv` is installed, but this command needs its `{extra}` extra. In a clone of NoKV, run:

@@ -12,8 +12,6 @@ from nokv.cli.shapes import BYTES, JSON_SHAPES, TEXT, key_shape, respelled, shar
 from nokv.cli.words import readable
 from nokv.cluster.keytext import format_key, is_text, owner_of, typed_text
 
-__all__ = ["Neighbours"]
-
 EACH_SIDE = 3
 """The number of neighbours that are read before the key, and after it."""
 AGREEING_MIN = 3

@@ -5,9 +5,6 @@ from typing import Any
 
 import click
 
-__all__ = ["check_option", "combined", "wait_option"]
-
-
 check_option = click.option("--check", is_flag=True, help="Exit with 1 unless everything is healthy.")
 
 

@@ -22,32 +22,6 @@ from nokv.api.literal import json_bytes, printable, printable_json
 from nokv.cli.host import current_host
 from nokv.errors import Unavailable
 
-__all__ = [
-    "SCHEMA_VERSION",
-    "bound",
-    "counted",
-    "duration_text",
-    "emit",
-    "emit_rows",
-    "fitted",
-    "harmless",
-    "json_text",
-    "left_out",
-    "limit_option",
-    "limited",
-    "note",
-    "note_more",
-    "output_option",
-    "quoted",
-    "raw_key_text",
-    "require_complete",
-    "size_text",
-    "table",
-    "terminal_limit",
-    "time_text",
-    "to_json",
-]
-
 SCHEMA_VERSION = 1
 # The control sequences that output may contain: line feeds, tabs and the colours of `theme.paint`.
 _LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")

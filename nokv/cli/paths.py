@@ -17,8 +17,6 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-__all__ = ["TargetPath", "complete_connections", "data_directory", "interpret_paths"]
-
 DATA_DIRECTORIES = ("workdir", "directory", "seed")
 """The names of the parameters that are the directory of a database or a cluster, and so accept `@NAME`."""
 

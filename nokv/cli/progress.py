@@ -14,8 +14,6 @@ from nokv.env.threads import ShieldedThread
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["ProgressLine", "Stage", "seconds_text"]
-
 REDRAW_S = 0.25
 BAR_WIDTH = 12
 

@@ -31,8 +31,6 @@ from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
 from nokv.cluster.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
 
-__all__ = ["COUNTED_MAX", "Selection", "common_prefix", "every_family", "families_of", "is_pattern", "locate", "select"]
-
 NAMED_MAX = 8
 """Maximum number of families that a hint names."""
 COUNTED_MAX = 100_000

@@ -13,8 +13,6 @@ from nokv.api.literal import quote_text
 from nokv.cluster.keytext import format_key, is_text, parse_typed
 from nokv.errors import UsageError
 
-__all__ = ["BYTES", "INT", "JSON_SHAPES", "TEXT", "key_shape", "respelled", "shared_shape", "value_shape"]
-
 TEXT = "text"
 BYTES = "binary data"
 INT = "an int"

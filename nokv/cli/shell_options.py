@@ -14,8 +14,6 @@ import nokv
 from nokv.cli.paths import TargetPath
 from nokv.cli.theme import THEMES
 
-__all__ = ["shell", "shell_command"]
-
 HELP = """Open an interactive prompt on TARGET: a database directory, the directory of a local cluster, a
 coordinator's HOST:PORT, or @NAME of a connection in ~/.config/nokv/connections.toml. The default is NOKV_DB.
 

@@ -14,8 +14,6 @@ from typing import NamedTuple, NoReturn
 
 from nokv.env.collector import begin_startup
 
-__all__ = ["main"]
-
 _ARGUMENT_COUNTS = {"get": 1, "put": 2, "del": 1, "delete": 1}
 _VALUE_OPTIONS = ("--db", "--workdir", "--family")
 # The beginnings of the other notations of bytes (argument_bytes.py), and of typed keys (nokv/cluster/keytext.py).

@@ -12,16 +12,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-__all__ = [
-    "discard_output",
-    "is_input_a_script",
-    "is_output_unread",
-    "output_descriptor",
-    "protect_standard_error",
-    "replace_closed_output",
-    "shield_output_from",
-]
-
 _SHELLS = (b"sh", b"ash", b"bash", b"dash", b"ksh", b"mksh", b"zsh")
 _FORKED_WITHOUT_EXEC = 0x40  # a flag of a process in /proc/PID/stat
 

@@ -3,8 +3,6 @@
 import difflib
 from collections.abc import Collection
 
-__all__ = ["FOREIGN_WORDS", "SUBCOMMANDS", "nearest", "suggested_command"]
-
 FOREIGN_WORDS = {
     "status": "info ping health endpoint \\conninfo",
     "count": "dbsize len",

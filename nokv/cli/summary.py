@@ -15,8 +15,6 @@ from nokv.env.whole import replace_file
 from nokv.local.processes import uninterrupted
 from nokv.local.promote.summary import Summary
 
-__all__ = ["KIND", "artifacts_option", "check_artifacts", "reporting", "summary_text", "write_summary"]
-
 KIND = "migration-summary"
 
 artifacts_option = click.option(

@@ -28,33 +28,6 @@ if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
     from nokv.rpc.tls import Tls
 
-__all__ = [
-    "POSITIVE",
-    "Target",
-    "at_option",
-    "cluster_options",
-    "cluster_tls_option",
-    "coordinators_at",
-    "coordinators_of",
-    "current_admin",
-    "current_coordinators",
-    "current_folder",
-    "current_processes",
-    "current_tls",
-    "current_tls_dir",
-    "database_options",
-    "db_option",
-    "given_tls_dir",
-    "load_cluster",
-    "open_data",
-    "open_target",
-    "parse_peers",
-    "target_options",
-    "timeout_option",
-    "tls_option",
-    "workdir_option",
-]
-
 
 # Keys of `click.Context.meta`, which lasts for one command.
 _TLS_DIR = "nokv.cli.tls_dir"

@@ -3,8 +3,6 @@
 import os
 import re
 
-__all__ = ["THEMES", "current_theme", "paint", "paint_states"]
-
 THEMES: dict[str, dict[str, int]] = {
     "dark": {"good": 77, "warning": 214, "bad": 203, "accent": 75, "text": 179, "option": 176, "faint": 109},
     "light": {"good": 22, "warning": 94, "bad": 124, "accent": 25, "text": 58, "option": 90, "faint": 59},

@@ -7,8 +7,6 @@ import click
 
 from nokv.cli.main import LazyGroup, cli
 
-__all__ = ["context_of", "every_command", "subcommand", "summaries"]
-
 
 @lru_cache(maxsize=256)  # A script asks for each of its lines.
 def subcommand(command: click.Command, name: str) -> click.Command | None:

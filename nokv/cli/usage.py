@@ -15,16 +15,6 @@ from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ra
 from nokv.cluster.keytext import next_prefix
 from nokv.errors import NotSupported, Unavailable
 
-__all__ = [
-    "FamilyUsage",
-    "count_with_progress",
-    "estimate",
-    "estimate_selected",
-    "largest_prefixes",
-    "refine",
-    "scan_usage",
-]
-
 SCANNED_KEYS_MAX = 20_000
 SCANNED_BYTES_MAX = 16 << 20
 """The smallest families are scanned instead of estimated, as long as they stay within these limits together."""

@@ -9,8 +9,6 @@ import nokv
 from nokv.cli.output import emit, output_option
 from nokv.cluster.control import FORMATS
 
-__all__ = ["version"]
-
 PACKAGES = ("zstandard", "grpcio", "protobuf", "click", "msgspec", "prometheus-client", "prompt-toolkit", "pygments")
 
 

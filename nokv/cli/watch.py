@@ -14,8 +14,6 @@ from nokv.cli.main import Interrupted, cli, report_error, run_command
 from nokv.cli.output import harmless
 from nokv.errors import DeadlineExceeded, NoKVError, UsageError
 
-__all__ = ["watch"]
-
 
 class _Frame(io.TextIOWrapper):
     """Collects what a command prints, in the layout that it would have on standard output."""

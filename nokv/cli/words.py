@@ -17,21 +17,6 @@ from nokv.cli.argument_bytes import decode_word
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.errors import UsageError
 
-__all__ = [
-    "READABLE_JSON_BYTES_MAX",
-    "Forms",
-    "Token",
-    "commands_of",
-    "comment_start",
-    "file_word",
-    "is_complete",
-    "on_screen",
-    "readable",
-    "require_closed",
-    "tokenize",
-    "words_of",
-]
-
 _TOKEN = re.compile(
     r"""
       (?P<blank>  \s+ )

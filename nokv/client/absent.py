@@ -5,8 +5,6 @@ from typing import Any, NoReturn
 
 from nokv.errors import NotSupported
 
-__all__ = ["ABSENT", "AbsentMethods", "absent"]
-
 ABSENT = {
     "verify": "nokv region check",
     "check": "nokv region check",

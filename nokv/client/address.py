@@ -9,8 +9,6 @@ from nokv.client.description import client_tls_dir, coordinators_in, is_local_cl
 from nokv.env.paths import expand_home, local_path
 from nokv.errors import UsageError
 
-__all__ = ["SCHEMES", "Address", "AddressLike", "directory_of", "locate", "parse_address"]
-
 SCHEMES = ("nokv", "etcd", "etcds", "tikv")
 
 AddressLike = str | os.PathLike[str] | Sequence[str]

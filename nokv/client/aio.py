@@ -64,8 +64,6 @@ if TYPE_CHECKING:
     from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
     from nokv.client.watch import AsyncClusterWatcher
 
-__all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrites", "arguments_of"]
-
 ATTEMPTS_MAX = 1000
 """The default limit on the attempts of `run`, and of the methods that use a transaction."""
 KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)

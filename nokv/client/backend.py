@@ -36,20 +36,6 @@ if TYPE_CHECKING:
     from nokv.cluster.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
-__all__ = [
-    "RUN_AGAIN",
-    "Backend",
-    "Claim",
-    "Commit",
-    "LastingPairs",
-    "Pair",
-    "Restarts",
-    "Scan",
-    "conflict_on",
-    "is_too_old",
-    "too_old",
-]
-
 RUN_AGAIN = "run it again: db.run(function) does"
 """The hint of a Conflict."""
 EXPIRING_AT_ONCE = 1024

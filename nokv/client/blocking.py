@@ -55,8 +55,6 @@ from nokv.errors import Closed
 if TYPE_CHECKING:
     from nokv.client.watch import ClusterWatcher
 
-__all__ = ["ClusterBatch", "ClusterClient", "ClusterFamily", "ClusterIterator", "ClusterSnapshot", "ClusterTransaction"]
-
 
 _locks: dict[int, threading.RLock] = {}  # by process id, because a fork may find the parent's lock held
 

@@ -21,8 +21,6 @@ from nokv.client.txn.readpoint import fix_read_points
 from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Indeterminate, NoKVError
 
-__all__ = ["BulkLoad", "update_pairs"]
-
 SLICE_PAIRS, SLICE_BYTES = 2048, 256 << 10
 """A slice ends at one of these sizes. A store applies it without a pause, while the calls of other clients wait."""
 SLICES_UNDER_WAY_MAX = 4

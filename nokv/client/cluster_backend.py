@@ -61,8 +61,6 @@ if TYPE_CHECKING:
     from nokv.client.txn.steps import Steps
     from nokv.cluster.mvcc.changes import ChangePage
 
-__all__ = ["ClusterBackend"]
-
 TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
 LONG_SCANS = 16

@@ -20,8 +20,6 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Corruption, Indeterminate, NoKVError, UsageError
 
-__all__ = ["Counters", "Increment"]
-
 CALLS_MAX = 1024
 """Maximum number of increments in one commit. A store accepts no more."""
 CANCELLED_WAIT_S = 0.5

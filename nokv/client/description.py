@@ -8,8 +8,6 @@ from typing import Any
 
 from nokv.errors import NoKVError, UsageError
 
-__all__ = ["CLIENT", "FORMAT", "client_tls_dir", "coordinators_in", "is_local_cluster", "read_description"]
-
 DESCRIPTION = "cluster.json"
 FORMAT = 1
 CLIENT = "admin"

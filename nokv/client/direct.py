@@ -41,8 +41,6 @@ from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
 from nokv.rpc.http2.metadata import Metadata
 from nokv.rpc.tls import split_address, tls_for
 
-__all__ = ["DirectCalls"]
-
 CALLS_BEFORE = 16
 """Number of calls before the first direct connection is opened. A program that makes only a few does not need one."""
 COOLDOWN_S, COOLDOWN_S_MAX = 1.0, 60.0

@@ -7,8 +7,6 @@ from nokv.client.hold import Hold
 from nokv.cluster.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, KeyRange, Keyspace, decode_catalog, encode_catalog
 from nokv.errors import Conflict, PreconditionFailed, UsageError
 
-__all__ = ["add_family", "read_catalog", "remove_family"]
-
 
 async def read_catalog(backend: Backend, read_ts: int, deadline: float) -> Catalog:
     """Return the catalog at `read_ts`, or the newest one if that is 0."""

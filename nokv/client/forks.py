@@ -11,8 +11,6 @@ import weakref
 from importlib import import_module
 from typing import Protocol
 
-__all__ = ["LAZY_MODULES", "notice_fork", "register"]
-
 LAZY_MODULES = (
     "encodings.idna",
     "nokv.api.async_typed",

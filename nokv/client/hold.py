@@ -2,8 +2,6 @@
 
 from nokv.cluster.timestamps import physical_ms
 
-__all__ = ["HOLD_MS", "SNAPSHOT_HOLD_MS", "Hold"]
-
 HOLD_MS = 15_000
 """The coordinator keeps the versions of a new scan or transaction for this long. Renewals come three times as often."""
 SNAPSHOT_HOLD_MS = 75_000

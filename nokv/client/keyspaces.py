@@ -28,18 +28,6 @@ from nokv.cluster.keyspace import (
 from nokv.env.locks import interrupt_safe
 from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
 
-__all__ = [
-    "BatchFamily",
-    "Family",
-    "batch_family",
-    "family_of",
-    "family_of_batch_id",
-    "raw_range",
-    "resolve",
-    "stored_ranges",
-    "unwrap_conflict",
-]
-
 Family = Keyspace | str | int
 """A family that is known, or a name or id that `resolve` must look up."""
 

@@ -17,8 +17,6 @@ from nokv.env.stopwatch import Instant, Passed, now
 if TYPE_CHECKING:
     from nokv._ext.cluster.protowire import RegionCommands, RegionReply
 
-__all__ = ["ClientTimer", "ClusterLoad"]
-
 DELETED_AT_ONCE = 256
 
 

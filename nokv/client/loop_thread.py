@@ -14,8 +14,6 @@ from nokv.env.locks import interrupt_safe
 from nokv.env.threads import ShieldedThread
 from nokv.errors import Closed, Forked, UsageError
 
-__all__ = ["LoopThread"]
-
 
 class LoopThread:
     """An event loop on a thread. Any other thread may call `run`. A forked child cannot use its parent's instance."""

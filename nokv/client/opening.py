@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from nokv.engine.db import DB
     from nokv.rpc.tls import Tls
 
-__all__ = ["connect_async", "open_directory"]
-
 
 def connect_async(
     addresses: AddressLike,

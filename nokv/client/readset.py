@@ -5,8 +5,6 @@ from hashlib import blake2b
 
 from nokv.cluster.keyspace import KeyRange, in_area
 
-__all__ = ["RangeRead", "ReadSet"]
-
 
 class RangeRead:
     """The first `count` stored pairs of a scan of [low, high). If `complete`, the range had no others."""

@@ -31,8 +31,6 @@ from nokv.rpc.threads import in_own_thread
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = ["Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBroken", "StreamTracer"]
-
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
 MESSAGE_BYTES_MAX = 80 << 20  # one value may have 64 MiB

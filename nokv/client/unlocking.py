@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from nokv.cluster.mvcc.locks import Lock
     from nokv.rpc.tls import Tls
 
-__all__ = ["Unlocker"]
-
 
 class Unlocker:
     """Finishes locks for a store, on one event loop.

@@ -9,8 +9,6 @@ import math
 import time
 from collections.abc import Callable
 
-__all__ = ["WaitClock"]
-
 TICK_S = 0.01
 """The interval of the timer that notices pauses. A pause counts as waiting for at most two ticks."""
 

@@ -16,8 +16,6 @@ from nokv.client.keyspaces import family_of
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
 
-__all__ = ["AsyncClusterWatcher", "ClusterWatcher", "never_resume", "new_feed", "open_feed"]
-
 
 def new_feed(backend: Backend, prefix: Buffer, family: FamilyLike, after: int | None) -> ChangeFeed:
     """Check the arguments of `watch`, and return a feed that has not been started."""

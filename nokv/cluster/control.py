@@ -16,28 +16,6 @@ from typing import NamedTuple
 from nokv.errors import MemberRefused
 from nokv.rpc.region import Peer, Region, Store
 
-__all__ = [
-    "FORMATS",
-    "NEWEST_FORMAT",
-    "NO_TIMESTAMPS",
-    "PREVIOUS_RELEASE",
-    "STORE_SILENT_MS",
-    "CatchUpProgress",
-    "LeaderReport",
-    "OperationOutcome",
-    "RangeHistory",
-    "RangeSafePoints",
-    "Reach",
-    "ReplicaProblem",
-    "StoreOperation",
-    "StoreRecord",
-    "StoreReport",
-    "declared_lost",
-    "is_too_old",
-    "no_rolling_upgrade",
-    "no_way_back",
-]
-
 NO_TIMESTAMPS = "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
 """The problem that every store reports while the cluster has no lease holder."""
 STORE_SILENT_MS = 5_000

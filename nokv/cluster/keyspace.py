@@ -19,35 +19,6 @@ from operator import itemgetter
 from nokv._ext.base.crc32c import crc32c
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = [
-    "AREA_END",
-    "AREA_START",
-    "CATALOG_KEY",
-    "FIRST_CREATED_ID",
-    "FIRST_PROMOTED_ID",
-    "HISTORY_KEY",
-    "ID_MAX",
-    "PLAIN",
-    "PLAIN_NAME",
-    "PREFIX_BYTES",
-    "RESERVED",
-    "UNESCAPED",
-    "Catalog",
-    "KeyRange",
-    "Keyspace",
-    "check_family_name",
-    "complement",
-    "decode_catalog",
-    "disjoint",
-    "encode_catalog",
-    "family_around",
-    "family_prefix",
-    "in_area",
-    "intersection",
-    "outside_area",
-    "own_ranges",
-]
-
 KeyRange = tuple[bytes, bytes]
 
 RESERVED = b"\xff\xffnokv\x9d\x4b\xe1\xc7\xa3\x5f"

@@ -25,22 +25,6 @@ from nokv.api.literal import format_literal, parse_literal, printable, quote_byt
 from nokv.cluster.keyspace import CATALOG_KEY, PLAIN, PREFIX_BYTES, RESERVED, in_area
 from nokv.errors import UsageError
 
-__all__ = [
-    "CACHE_MARK",
-    "REDIS_MARK",
-    "begins_typed",
-    "format_key",
-    "format_raw_key",
-    "is_text",
-    "is_uuid",
-    "next_prefix",
-    "owner_of",
-    "parse_typed",
-    "typed_end",
-    "typed_text",
-    "unfinished_prefix",
-]
-
 CACHE_MARK = b"\xffcache\xc1\x02"
 REDIS_MARK = b"\xffR"
 _INT_HEADS = (0x7F, 0x80)

@@ -4,8 +4,6 @@ from nokv._version import __version__
 from nokv.cluster.control import FORMATS
 from nokv.pb import meta_pb2
 
-__all__ = ["own_release"]
-
 
 def own_release(*, is_converted: bool) -> meta_pb2.Release:
     """Return the report of this process. `is_converted` is True if it knows that its cluster has the newest format."""

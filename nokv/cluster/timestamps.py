@@ -1,7 +1,5 @@
 """The layout of a cluster's timestamps: Unix milliseconds in the high bits, and a logical counter below them."""
 
-__all__ = ["LOGICAL_BITS", "NONE_EXPIRES", "compose", "logical", "physical_ms"]
-
 LOGICAL_BITS = 18
 NONE_EXPIRES = 1
 """As the `commit_ts` of the reply to a scan without versions, this says that none of its values has a time to live."""

@@ -26,8 +26,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.reports import as_status
 from nokv.local.status import folder_status
 
-__all__ = ["Watcher"]
-
 POLL_S = 0.4
 PAUSE_FACTOR = 5
 """The pause after a status is this many times its processor time, which bounds the load from many regions."""

@@ -10,8 +10,6 @@ from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.drills import Drill
 from nokv.local.reports import DrillReport
 
-__all__ = ["DrillRunner"]
-
 logger = logging.getLogger("nokv.dashboard")
 
 

@@ -7,8 +7,6 @@ from typing import NamedTuple
 from nokv.dashboard.regions import Row, counted
 from nokv.dashboard.responses import Json
 
-__all__ = ["Event", "of_planes", "of_regions", "of_root_event"]
-
 ROUTINE = frozenset({"lease-renewed", "allocator-fenced", "holds-announced"})
 """Kinds of events that occur every few seconds and are left out of the timeline."""
 TEXTS = {

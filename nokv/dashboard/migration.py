@@ -9,8 +9,6 @@ from nokv.dashboard.regions import Route, Row
 from nokv.dashboard.responses import Json
 from nokv.errors import NoKVError
 
-__all__ = ["Migration"]
-
 LINGER_MS = 30_000
 """Time for which a finished migration stays on the page."""
 REPLICAS_SHOWN_MAX = 6

@@ -25,8 +25,6 @@ from nokv.dashboard.samples import Sampler
 from nokv.errors import NotFound
 from nokv.local.reports import DrillReport
 
-__all__ = ["Cursor", "Model"]
-
 EVENTS_MAX = 10_000
 SNAPSHOTS_MAX = 300
 LOG_SHOWN = 3  # the number of the rooted log's newest events that the picture lists

@@ -8,8 +8,6 @@ from collections import Counter
 from nokv.dashboard.regions import Row
 from nokv.dashboard.responses import Json, Process, Responses
 
-__all__ = ["StoreTotals", "planes"]
-
 PROBLEMS_MAX = 8  # the page lists no more problems than this, and no more commands
 
 

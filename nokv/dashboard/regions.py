@@ -8,8 +8,6 @@ from nokv.admin.maintenance.facts import Facts
 from nokv.admin.maintenance.reports import NamedRegionRow
 from nokv.cluster.keytext import format_raw_key
 
-__all__ = ["Route", "Row", "changes", "counted", "rows_of", "with_last_known"]
-
 
 class Route(NamedTuple):
     """A region. Its bounds are given as text and as raw keys, and its replicas as store ids."""

@@ -13,8 +13,6 @@ from nokv.dashboard.regions import Row, rows_of, with_last_known
 from nokv.errors import NoKVError
 from nokv.local.reports import ClusterStatus
 
-__all__ = ["Json", "Process", "Reading", "Responses"]
-
 Json = dict[str, Any]
 JOINING_MS = 60_000
 """A process that has just been added counts as silent only if it has not answered within this time."""

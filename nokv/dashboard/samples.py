@@ -6,8 +6,6 @@ from typing import Any
 
 from nokv.dashboard.responses import Json
 
-__all__ = ["SAMPLE_MS", "Sampler", "percentile"]
-
 SAMPLE_MS = 1_000
 SAMPLES_MAX = 3_600
 RATES = ("reads", "writes", "compacted_bytes")  # the counters whose growth per second is charted

@@ -31,8 +31,6 @@ from nokv.rpc.tls import Tls, server_context, split_address
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
 
-__all__ = ["DashboardConfig", "DashboardServer"]
-
 UPDATE_S = 0.2  # the interval at which the model is updated and the pages get the news
 BACKUPS_S = 60.0  # the interval at which the backup repository is read
 CONNECTIONS_MAX = 256

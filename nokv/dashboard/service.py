@@ -26,8 +26,6 @@ from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, Us
 from nokv.local.drills import HOLD_S, Drill
 from nokv.rpc.roles import Role, Rule
 
-__all__ = ["ROUTES", "DashboardService"]
-
 ROUTES: dict[tuple[str, str], tuple[str, Rule]] = {
     ("GET", "/api/state"): ("state", Rule(Role.READER)),
     ("GET", "/api/stream"): ("stream", Rule(Role.READER)),

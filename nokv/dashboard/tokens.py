@@ -15,8 +15,6 @@ from nokv.env.paths import exists
 from nokv.errors import UsageError
 from nokv.rpc.roles import Role, parse_role
 
-__all__ = ["Token", "find_token", "links", "load_tokens", "new_tokens", "parse_tokens"]
-
 FILE_BYTES_MAX = 64 << 10
 SECRET_BYTES = 24  # of randomness in a new token
 _NAME = re.compile(r"[\w.@-]{1,64}")  # such as a user name or a mail address

@@ -16,8 +16,6 @@ from nokv.engine.transaction import Transaction, contended_keys
 from nokv.env.waiting import Turn
 from nokv.errors import Conflict
 
-__all__ = ["Attempts"]
-
 
 class Attempts:
     """The further attempts of one call, which began at the monotonic time `began_ns`, and has `lost` some so far."""

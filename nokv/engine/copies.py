@@ -21,18 +21,6 @@ from typing import Any, NamedTuple
 
 from nokv.env.locks import interrupt_safe
 
-__all__ = [
-    "Ticket",
-    "directory_identity",
-    "forget",
-    "is_foreign",
-    "is_last_copy",
-    "kept",
-    "shared_copy",
-    "ticket_of",
-    "withdraw",
-]
-
 KEPT_MAX = 16
 """Maximum number of kept handles. Beyond it, the one that was used least recently is dropped."""
 

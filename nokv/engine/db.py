@@ -89,8 +89,6 @@ if TYPE_CHECKING:
     from nokv.engine.wal.index import LogIndex
     from nokv.engine.watch import Source, Watcher
 
-__all__ = ["DB"]
-
 
 _OPEN, _CLOSED = 0, 1  # values of the compiled store's `_state`; see _ext/read/view.pxd
 _PLAIN_FAMILY = 0  # the id of the family that every database has

@@ -8,8 +8,6 @@ import contextlib
 import sys
 import time
 
-__all__ = ["ERROR", "INFO", "WARNING", "Repeated", "report"]
-
 LOGGER = "nokv.engine"
 INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`
 HANDLER_WAIT_S = 1.0  # the longest time that `report` waits for the handlers

@@ -35,17 +35,6 @@ if TYPE_CHECKING:
     from nokv.api.protocols import Watcher
     from nokv.env.ports import Buffer
 
-__all__ = [
-    "DirectoryMapping",
-    "Family",
-    "ReadMapping",
-    "Snapshot",
-    "SnapshotFamily",
-    "StoredMapping",
-    "mark_dropped",
-    "refuse_copy",
-]
-
 
 class ReadMapping(Mapping[bytes, bytes]):
     """A mapping built on `get` and `scan`. It is true even if empty, and equal to a dict with the same items."""

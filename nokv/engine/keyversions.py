@@ -20,8 +20,6 @@ from nokv.api.arguments import check_version, wrong_version
 from nokv.env.ports import Files
 from nokv.errors import Conflict
 
-__all__ = ["MARKER", "VERSIONS_FAMILY", "get_versioned", "origin_number", "write_expecting", "write_origin"]
-
 VERSIONS_FAMILY = "nokv:versions"
 MARKER = b"since"
 _ORIGIN_FILE = r"ORIGIN-([0-9]{1,18})"  # the origin in decimal; 18 digits always fit into 63 bits

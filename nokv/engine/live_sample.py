@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.db import DB
 
-__all__ = ["Sample", "sample_live"]
-
 BLOCKS = 1200
 """About this many blocks are read for all ranges together."""
 ENTRIES = 4000

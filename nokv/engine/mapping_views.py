@@ -9,8 +9,6 @@ from typing import Any, cast
 
 from nokv.api.merging import CopyableKeys
 
-__all__ = ["Items", "Keys", "Values"]
-
 _MISSING: Any = object()
 
 

@@ -25,8 +25,6 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import UsageError
 
-__all__ = ["FOR_CACHE", "open_db", "open_frozen"]
-
 FOR_CACHE = "_for_cache"  # the option with which a cache opens its shared directory; see directory/cache_only.py
 
 

@@ -9,17 +9,6 @@ from nokv.api.types import timedelta
 from nokv.engine.sst.options import LsmOptions
 from nokv.errors import UsageError
 
-__all__ = [
-    "DURABILITIES",
-    "DURABILITY_INTERVAL",
-    "DURABILITY_SYNC",
-    "Compression",
-    "Durability",
-    "EngineOptions",
-    "Options",
-    "make_options",
-]
-
 Durability = Literal["process", "interval", "sync"]
 DURABILITIES = ("process", "interval", "sync")
 DURABILITY_INTERVAL, DURABILITY_SYNC = 1, 2  # indexes into DURABILITIES, which the compiled store uses

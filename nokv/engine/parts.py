@@ -46,8 +46,6 @@ from nokv.errors import ReadOnly
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Background"]
-
 OLD_SEGMENTS_MAX = 5  # an open that had to replay more segments flushes, so that they can be freed
 
 

@@ -46,8 +46,6 @@ from nokv.errors import Busy, Closed, NoKVError, Unavailable
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Borrower", "LiveManifest", "NoLock", "Reader", "Refusal", "replaced_error"]
-
 ATTEMPTS_MAX = 1000  # consecutive attempts that may lose a race with the writer
 ATTEMPTS_SURE = 3  # from this attempt on, an error is raised if the directory has not changed during the attempt
 LAYER_BYTES = 8 << 20  # a new layer begins when the newest one reaches this size

@@ -9,8 +9,6 @@ from nokv.engine.wal import ReadOnlyWal, Wal
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Work", "engine_stats"]
-
 
 class Work(NamedTuple):
     """Counters of background work and write stalls. The defaults are those of a read-only directory."""

@@ -34,8 +34,6 @@ from nokv.env.ports import Buffer
 from nokv.env.waiting import CONTENDED_KEYS_MAX
 from nokv.errors import Conflict
 
-__all__ = ["Range", "Transaction", "split_range"]
-
 Range = tuple[bytes, bytes | None]
 """A range lower <= key < upper of stored keys, which begin with the id of their family. None means no bound."""
 _RUN_AGAIN = "run it again: db.run(function) does"

@@ -20,8 +20,6 @@ from nokv.engine.watch import WAIT_S, LogCursor, LogRecord, Source, Watcher
 from nokv.env.threads import ShieldedThread
 from nokv.errors import FellBehind, NoKVError
 
-__all__ = ["Subscription", "WatchHub"]
-
 UNREAD_BYTES_MAX = 1 << 20
 """A subscription is detached when more changes arrive while it has this many unread."""
 CHANGE_BYTES = 200

@@ -4,8 +4,6 @@ import time
 
 from nokv.env.platform import LINUX
 
-__all__ = ["SystemClock", "aligned_delay_s", "elapsed_ns"]
-
 _EVEN_ASLEEP = time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC  # on macOS the latter includes sleep
 
 

@@ -6,8 +6,6 @@ threshold the collector walks them again and again, which takes about a fifth of
 
 import gc
 
-__all__ = ["begin_startup", "end_startup"]
-
 _STARTUP_THRESHOLD = 100_000  # The imports of a command that operates a cluster stay below this.
 _SERVING_THRESHOLD = 5_000  # One batch of requests exceeds Python's default, so its objects would all be walked.
 

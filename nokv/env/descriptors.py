@@ -10,8 +10,6 @@ Compiled code does the same (`nokv/_ext/base/disk.pyx`).
 
 import os
 
-__all__ = ["fill_standard_descriptors"]
-
 
 def fill_standard_descriptors() -> None:
     """Open a placeholder on each of the descriptors 0 to 2 that is closed.

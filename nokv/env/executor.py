@@ -17,9 +17,6 @@ from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.threads import ShieldedThread
 from nokv.errors import Closed
 
-__all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed", "call_on_new_thread"]
-
-
 # A signal that arrives just before a wait does not interrupt it. So waits are repeated at this interval.
 NOTICE_S = 0.2
 

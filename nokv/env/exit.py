@@ -9,8 +9,6 @@ import atexit
 import threading
 from collections.abc import Callable
 
-__all__ = ["after_atexit"]
-
 
 class _Last:
     """Calls a function when it is released, if that happens at the exit. `atexit` calls `arm` first."""

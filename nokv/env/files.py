@@ -48,24 +48,6 @@ from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer, Files, WritableFile
 
-__all__ = [
-    "FileLock",
-    "MappedLogFile",
-    "OsFiles",
-    "OsWritableFile",
-    "absolute",
-    "disk_space",
-    "file_mode",
-    "free_bytes",
-    "hold",
-    "is_linked_lock",
-    "let_go",
-    "may_link",
-    "open_to_read",
-    "read_uncached",
-    "write_uncached",
-]
-
 # A new log up to this size is filled with zeros, so that a sync of a record has no extent to convert and no size to
 # journal. Larger logs are not, because reserved blocks also read as zero, and writing zeros costs as much as writing
 # data. The zeros are stored through the map. A large `write` would create large folios in the page cache, a store

@@ -2,8 +2,6 @@
 
 import sys
 
-__all__ = ["threads_are_safe"]
-
 
 def threads_are_safe() -> bool:
     """Return False in the master process of uWSGI. It keeps the GIL while it forks a worker, and the worker hangs if a

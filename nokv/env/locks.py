@@ -10,8 +10,6 @@ from typing import Any, cast
 
 from nokv._ext.threads import process
 
-__all__ = ["collector_paused", "interrupt_safe"]
-
 
 def interrupt_safe[Lock: AbstractContextManager[Any]](lock: Lock) -> Lock:
     """Return `lock` in a form that `with` always releases. Use it for each lock that the main thread may take."""

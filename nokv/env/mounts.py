@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 from nokv._ext.base.disk import file_system_magic
 
-__all__ = ["Mount", "find_mount", "mount_with_local_locks"]
-
 MOUNT_TABLE = "/proc/self/mountinfo"
 NETWORK_MAGICS = frozenset(
     {

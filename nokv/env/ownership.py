@@ -6,18 +6,6 @@ from nokv.env.files import file_mode
 from nokv.env.ports import Files
 from nokv.errors import UsageError
 
-__all__ = [
-    "PARTIAL",
-    "begins_with",
-    "check_replaceable",
-    "in_the_way",
-    "is_file",
-    "is_socket",
-    "make_folder",
-    "partial_path",
-    "read_part",
-]
-
 SECTOR_BYTES = 512
 PARTIAL = "nokv-partial-"  # begins the name of a file or folder whose content does not show yet who has made it
 

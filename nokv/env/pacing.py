@@ -4,9 +4,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable
 
-__all__ = ["paced"]
-
-
 STEP_S = 0.005  # `paced` holds the event loop for about this long at a time
 
 

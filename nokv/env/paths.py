@@ -8,8 +8,6 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["exists", "expand_home", "local_path", "unused_path"]
-
 # A host name or an IPv6 address in brackets, and a port.
 _HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
 # The texts that are taken for an address, one alternative on each line:

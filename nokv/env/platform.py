@@ -8,8 +8,6 @@ tests cannot run them. nokv/_ext/base/platform.h is the counterpart for compiled
 import os
 import sys
 
-__all__ = ["DARWIN", "LINUX", "MAXRSS_UNIT_BYTES", "path_of_descriptor", "resident_bytes"]
-
 LINUX = sys.platform == "linux" and os.environ.get("NOKV_PORTABLE") != "1"
 DARWIN = sys.platform == "darwin"
 

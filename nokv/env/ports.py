@@ -9,8 +9,6 @@ from typing import Protocol, runtime_checkable
 
 Buffer = bytes | bytearray | memoryview
 
-__all__ = ["Clock", "DirectoryLock", "Executor", "Files", "LogFile", "Randrange", "SchedulingClock", "WritableFile"]
-
 Randrange = Callable[[int], int]
 """`randrange(n)` returns an int in [0, n). It is passed in, and is a state machine's only source of randomness."""
 

@@ -8,8 +8,6 @@ from pathlib import Path, PurePosixPath
 
 from nokv.env.platform import LINUX
 
-__all__ = ["BusyClock", "usable_processors"]
-
 QUOTA_READINGS = 10
 """The quota of a running process can change, so it is looked up again after this many readings of the clock."""
 

@@ -13,8 +13,6 @@ from types import FrameType
 
 from nokv._ext.threads.process import swap_handler
 
-__all__ = ["finish_first"]
-
 _Handler = Callable[[int, FrameType | None], object]
 _SIGNALS = tuple(_signal.valid_signals())
 

@@ -3,8 +3,6 @@
 import time
 from dataclasses import dataclass
 
-__all__ = ["Instant", "Passed", "now"]
-
 Instant = tuple[int, int]
 """A reading of both clocks: elapsed nanoseconds, and this thread's processor time in nanoseconds."""
 

@@ -14,8 +14,6 @@ from typing import BinaryIO, TextIO
 
 from nokv.errors import UsageError
 
-__all__ = ["beginning", "decode_text", "open_text", "packed_errors"]
-
 _GZIP = b"\x1f\x8b"
 _BUFFER_BYTES = 1 << 17
 _HEAD_BYTES = 64

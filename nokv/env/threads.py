@@ -7,8 +7,6 @@ from functools import partial
 
 from nokv.env.locks import collector_paused
 
-__all__ = ["ShieldedThread"]
-
 
 class ShieldedThread(threading.Thread):
     """A thread whose `start` is moved off the main thread, where signal handlers run.

@@ -18,8 +18,6 @@ from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import begins_with, in_the_way, partial_path
 from nokv.env.ports import Buffer, Files, WritableFile
 
-__all__ = ["json_checksum", "make_private_directory", "replace_file", "replacing", "write_all", "write_synced"]
-
 MAGIC_BYTES = 12  # all versions of a file begin with the same bytes, at least this many
 
 

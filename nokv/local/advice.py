@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     type Servers = Health | Overview
 
-__all__ = ["RECOVER_MACHINE", "RESTORE_SITE", "SOURCE_STORE_MIN", "SiteNames", "for_machines", "for_site", "recover_on"]
-
 SOURCE_STORE_MIN = 100
 """The stores of moved directories have this id or higher ones, and are no machines of the site."""
 NAMED_MAX = 3

@@ -15,8 +15,6 @@ from nokv.rpc.certificates import CA_DAYS, DAYS_MAX, IDENTITY_DAYS, init_ca, iss
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE
 
-__all__ = ["issue_missing", "needs_authority"]
-
 PRIVATE_SINCE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 """A private cluster's certificates are valid for a century from this time, so neither age nor a wrong clock stops it.
 

@@ -31,8 +31,6 @@ from nokv.local.site import FORMAT, META_ROOTS, STORE_PORT, TOPOLOGY_FILE, Node,
 from nokv.rpc.region import Store
 from nokv.rpc.tls import split_address
 
-__all__ = ["SiteChange", "SiteGoal", "change_site", "has_store", "root_answers", "site_of_cluster"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteGoal:

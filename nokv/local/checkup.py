@@ -24,8 +24,6 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.env.platform import LINUX
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
 
-__all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
-
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 SYNCS, SYNC_S_MAX = 100, 1.0  # the measurement of a disk ends at either bound
 SLOW_SYNC_MS = 10.0

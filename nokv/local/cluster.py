@@ -51,17 +51,6 @@ from nokv.server.partition import LOCAL_VARIABLE
 if TYPE_CHECKING:
     from nokv.local.reports import ProcessRow, RunReport
 
-__all__ = [
-    "LocalCluster",
-    "Machine",
-    "Outside",
-    "ProcessRecord",
-    "ProcessSpec",
-    "Promotion",
-    "free_ports",
-    "last_error",
-]
-
 DESCRIPTION_FILE = "cluster.json"
 STARTED_FILE = "started.json"
 AUTHORITY_FOLDER = "certificates"

@@ -4,8 +4,6 @@ from pathlib import Path
 
 from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord, free_ports
 
-__all__ = ["seed_of", "start_dashboard", "tokens_file"]
-
 
 def tokens_file(cluster: LocalCluster) -> Path:
     return cluster.directory / "dashboard.tokens"

@@ -15,8 +15,6 @@ from nokv.local.ports import Process
 from nokv.rpc.region import StoreState
 from nokv.rpc.tls import load_tls
 
-__all__ = ["departed", "start_members"]
-
 
 async def departed(admin: Admin, meta_roots: Sequence[Process]) -> set[str]:
     """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""

@@ -24,8 +24,6 @@ from nokv.local.expectations import Expectation, Observer
 from nokv.local.faults import check_fault, inflict
 from nokv.local.reports import DrillReport, DrillStepRow
 
-__all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "DrillStep"]
-
 LOG = "drills.log"
 HOLD_S, HOLD_S_MAX = 8.0, 120.0
 """The default and the maximum of `hold_s`, the time for which a fault lasts at least."""

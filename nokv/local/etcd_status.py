@@ -9,8 +9,6 @@ from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.etcd import EtcdStub
 from nokv.rpc.tls import Tls
 
-__all__ = ["etcd_status", "member_waits_for"]
-
 TIMEOUT_S = 2.0
 SILENT = "it does not answer"
 

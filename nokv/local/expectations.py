@@ -18,8 +18,6 @@ from nokv.local.readiness import probe
 from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls
 
-__all__ = ["Expectation", "Observer"]
-
 ASK_S = 1.0
 """Timeout of a call that is expected to succeed."""
 REFUSED_S = 3.0

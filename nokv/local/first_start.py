@@ -14,8 +14,6 @@ from nokv.local.cluster import START_ORDER, LocalCluster
 from nokv.local.readiness import check_joined
 from nokv.rpc.tls import load_tls
 
-__all__ = ["first_start"]
-
 
 def first_start(
     cluster: LocalCluster,

@@ -27,8 +27,6 @@ from nokv.rpc.tls import load_tls
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["LocalMachine", "LocalProcesses", "LocalSite", "await_ready", "folder_admin", "open_stopped_store"]
-
 
 class LocalProcesses:
     """The processes that a folder describes. Its methods block the event loop, so that Ctrl-C interrupts them."""

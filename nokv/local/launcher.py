@@ -11,8 +11,6 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-__all__ = ["Launcher", "execute"]
-
 
 def _command(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]

@@ -16,8 +16,6 @@ from nokv.env.files import OsFiles
 from nokv.errors import Corruption, Locked, ModeError, NotFound
 from nokv.local.cluster import LocalCluster
 
-__all__ = ["set_aside", "undo_mistaken_start"]
-
 LOCAL_NUMBERS = (1, 2, 3)
 """The ids of the meta-roots and stores of a local cluster with the default options."""
 

@@ -26,19 +26,6 @@ from nokv.rpc.folder import Standing, read_members
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
 
-__all__ = [
-    "ROOT_PORT",
-    "check_own_address",
-    "check_owner",
-    "isolation_warning",
-    "join_address",
-    "listen_host",
-    "machine_of",
-    "meta_root_spec",
-    "plan_machine",
-    "planned_meta_roots",
-]
-
 ROOT_PORT = 2380
 """The port of a meta-root in a site."""
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}

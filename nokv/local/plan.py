@@ -13,16 +13,6 @@ from nokv.local.cluster import DASHBOARD, LocalCluster, Options, Promotion
 from nokv.local.topology import first_region, load_topology, process_specs
 from nokv.rpc.tls import load_tls
 
-__all__ = [
-    "REPLICAS",
-    "check_unchanged",
-    "is_same_workdir",
-    "plan_cluster",
-    "replan_cluster",
-    "with_flag",
-    "with_server_options",
-]
-
 SERVER_OPTIONS = {
     "replicas": "coordinator",
     "auto_split": "store",

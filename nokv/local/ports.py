@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from nokv.admin.core.admin import Admin
     from nokv.engine.db import DB
 
-__all__ = ["MachineFolder", "Process", "Processes", "RootPlace", "SiteFolders"]
-
 
 class Process(Protocol):
     """A server of this machine."""

@@ -15,17 +15,6 @@ from collections.abc import Iterator
 
 from nokv.env.platform import LINUX
 
-__all__ = [
-    "hangup_blocked",
-    "identify",
-    "is_alive",
-    "page_faults",
-    "send_signal",
-    "sigterm_is_interrupt",
-    "uninterrupted",
-    "wait_gone",
-]
-
 POLL_S = 0.02
 # Indexes into the result of `_stat_fields`. They are the numbers in proc_pid_stat(5) minus 3.
 _STATE, _MINOR_FAULTS, _MAJOR_FAULTS, _THREADS, _START_TIME = 0, 7, 9, 17, 19

@@ -8,8 +8,6 @@ from nokv.cluster.control import NEWEST_FORMAT
 from nokv.errors import NoKVError
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["check_joined", "connect_error", "probe"]
-
 
 def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float = 1.0, needs_quorum: bool = True) -> str:
     """Return "" if the process is ready, and otherwise one line that says what it is waiting for.

@@ -30,8 +30,6 @@ from nokv.local.ports import MachineFolder, Process
 from nokv.local.site import STORE_PORT
 from nokv.pb.root_pb2 import RootStatusResponse
 
-__all__ = ["MachineGoal", "MachineRecovered", "recover_machine", "recreate_hint"]
-
 ELECTION_S = 10.0
 """How long meta-roots that have only just started get to find out that they have a majority."""
 

@@ -9,8 +9,6 @@ from nokv.admin.maintenance.upgrade import prepare_restart, upgrade_status, wait
 from nokv.local.departures import departed
 from nokv.local.ports import Processes
 
-__all__ = ["rolling_restart"]
-
 ORDER = ("coordinator", "meta-root", "store")
 
 

@@ -21,8 +21,6 @@ from nokv.local.promote.summary import Summary
 if TYPE_CHECKING:
     from nokv.local.reports import RunReport
 
-__all__ = ["fetch_backup", "move_into_site"]
-
 
 def _restored_directory(folder: LocalCluster, goal: RestoreGoal) -> Path:
     """Return the directory for the backup. Raises UsageError unless `folder` is the folder `source` of a site.

@@ -41,21 +41,6 @@ from nokv.rpc.folder import MEMBERS_FILE, OWN_FOLDER, SITE_FILE, Members, Standi
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls
 
-__all__ = [
-    "FORMAT",
-    "META_ROOTS",
-    "STORE_PORT",
-    "TOPOLOGY_FILE",
-    "Node",
-    "Site",
-    "decode_site",
-    "edit_site",
-    "load_site",
-    "parse_machine",
-    "site_locked",
-    "write_site",
-]
-
 TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
 COORDINATOR_PORT = 2379

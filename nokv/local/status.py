@@ -26,8 +26,6 @@ from nokv.local.site import load_site
 from nokv.rpc.folder import OWN_FOLDER, SITE_FILE, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 
-__all__ = ["cluster_status", "folder_status", "settled_status"]
-
 SETTLE_S = 10.0
 POLL_S = 0.1
 LISTEN_S = 1.0

@@ -23,8 +23,6 @@ from nokv.env.whole import replace_file
 from nokv.errors import Unavailable
 from nokv.local import processes
 
-__all__ = ["Supervision", "SupervisorRecord"]
-
 SUPERVISOR_FILE = "supervisor.json"
 ANSWER_TIMEOUT_S = 60.0
 

@@ -25,8 +25,6 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, last_error
 from nokv.rpc.folder import Standing, read_members
 
-__all__ = ["Disturbed", "MachineSupervisor", "Supervisor"]
-
 POLL_S = 0.1
 RESTARTS_MAX = 10  # per process and window; beyond this, the process itself is assumed to be broken
 RESTARTS_WINDOW_S = 3600.0

@@ -7,8 +7,6 @@ from pathlib import Path
 
 from nokv.errors import PreconditionFailed
 
-__all__ = ["argument", "check_no_unit", "installed_unit", "is_main_process", "listed_path", "unit_path"]
-
 UNITS_FOLDER = Path("/etc/systemd/system")
 
 

@@ -29,18 +29,6 @@ from nokv.errors import NotFound, NotSupported, UsageError
 from nokv.local.cluster import ProcessSpec
 from nokv.rpc.tls import split_address
 
-__all__ = [
-    "Topology",
-    "check_processes",
-    "first_region",
-    "load_scoped",
-    "load_topology",
-    "parse_region_key",
-    "process_specs",
-    "root_peer",
-    "store_section",
-]
-
 
 class RootPeer(msgspec.Struct, forbid_unknown_fields=True):
     node_id: int

@@ -25,8 +25,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.systemd import argument, listed_path, unit_path
 from nokv.rpc.folder import MEMBERS_FILE, Standing, read_members
 
-__all__ = ["PROTECTION", "install_unit", "refresh_unit"]
-
 HOMES = ("/home", "/root", "/run/user")
 TEMPORARY = ("/tmp", "/var/tmp")
 

@@ -20,8 +20,6 @@ from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.roles import Role, role_of_units, rule_of
 from nokv.rpc.transport import peer_name
 
-__all__ = ["Caller", "caller_of", "client_of", "guarded"]
-
 logger = logging.getLogger("nokv.audit")
 
 REQUEST_CHARS_MAX = 500

@@ -10,8 +10,6 @@ import grpc
 
 from nokv.rpc.tls import Tls, TlsMaterial, split_address, tls_for
 
-__all__ = ["open_blocking_channel"]
-
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (("grpc.enable_http_proxy", 0),)
 """Proxy variables in the environment are meant for web traffic, so they are ignored."""
 Options = Sequence[tuple[str, Any]]

@@ -14,20 +14,6 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import Channels, Dialer
 
-__all__ = [
-    "MESSAGE_BYTES_MAX",
-    "Dial",
-    "Dispatcher",
-    "Endpoint",
-    "Failover",
-    "NoAnswer",
-    "Redirector",
-    "Send",
-    "dial_plain",
-    "dial_with",
-    "unary",
-]
-
 MESSAGE_BYTES_MAX = 64 << 20
 ATTEMPT_S_MAX = 0.8
 """The timeout of one attempt of a `Redirector`."""

@@ -27,18 +27,6 @@ from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 if TYPE_CHECKING:
     from cryptography import x509
 
-__all__ = [
-    "CA_DAYS",
-    "CA_KEY_FILE",
-    "IDENTITY_DAYS",
-    "Issued",
-    "check_host",
-    "hosts_in",
-    "init_ca",
-    "issue",
-    "require_cryptography",
-]
-
 CA_KEY_FILE = "ca.key"
 CA_DAYS = 3650
 IDENTITY_DAYS = 365

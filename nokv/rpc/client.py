@@ -13,8 +13,6 @@ from nokv.rpc.region import Region
 from nokv.rpc.region_wire import current_region
 from nokv.rpc.transport import Dialer, is_oversize, short_details
 
-__all__ = ["ClusterChannel", "ClusterDialer", "FailedCall", "error_from_rpc", "is_reported", "trailers", "with_cluster"]
-
 
 class FailedCall(Protocol):
     """The interface shared by this package's `RpcError` and grpcio's."""

@@ -9,8 +9,6 @@ import re
 
 from nokv.errors import WrongCluster
 
-__all__ = ["CLUSTER_KEY", "INCARNATION_KEY", "ClusterId", "dated_id", "founded_ms"]
-
 CLUSTER_KEY = "nokv-cluster"
 INCARNATION_KEY = "nokv-incarnation"
 

@@ -33,18 +33,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import Region
 
-__all__ = [
-    "NOT_LEASE_HOLDER",
-    "ErrorForm",
-    "RegionErrorKind",
-    "control_error_form",
-    "error_from_name",
-    "error_of_kind",
-    "error_of_status",
-    "kind_of",
-    "store_error_form",
-]
-
 
 class RegionErrorKind(Enum):
     """The values of `RegionErrorKind` in kv.proto."""

@@ -10,8 +10,6 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from nokv.pb import etcd_pb2
 
-__all__ = ["METHODS", "EtcdMethod", "EtcdStub", "service_descriptors"]
-
 
 @dataclass(frozen=True, slots=True)
 class EtcdMethod:

@@ -14,8 +14,6 @@ from nokv.api.literal import printable
 from nokv.rpc.roles import UNIT_PREFIX, Role
 from nokv.rpc.tls import DAY_S, RENEW_DAYS, expiry_text
 
-__all__ = ["client_expiries", "note_client"]
-
 CLIENTS_MAX = 1000
 """Beyond this many clients, the one whose last connection is the oldest is forgotten."""
 NAME_CHARS_MAX = 64

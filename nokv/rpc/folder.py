@@ -24,19 +24,6 @@ from nokv.env.whole import json_checksum, replacing
 from nokv.errors import UsageError, WrongCluster
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = [
-    "MEMBERS_FILE",
-    "OWN_FOLDER",
-    "SITE_FILE",
-    "Members",
-    "SiteFolder",
-    "Standing",
-    "decode_members",
-    "encode_members",
-    "read_members",
-    "write_members",
-]
-
 SITE_FILE = "site.json"
 """Marks the folder that `nokv cluster init` has filled."""
 OWN_FOLDER = "."

@@ -9,8 +9,6 @@ import sys
 
 from nokv.errors import Closed
 
-__all__ = ["note_use"]
-
 _SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
 if "grpc" not in sys.modules and _SUPPORT not in os.environ:

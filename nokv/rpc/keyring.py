@@ -15,8 +15,6 @@ import logging
 import os
 from pathlib import Path
 
-__all__ = ["add_entry", "find_certificate", "remove_entry"]
-
 logger = logging.getLogger("nokv.tls")
 
 

@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass
 
-__all__ = ["CONNECTIONS_MAX", "RESERVED_CONNECTIONS", "STREAMS_MAX", "Limits"]
-
 CONNECTIONS_MAX = 10_000
 STREAMS_MAX = 100_000
 RESERVED_CONNECTIONS = 64

@@ -5,8 +5,6 @@ import logging
 import socket
 from typing import Any
 
-__all__ = ["open_listeners"]
-
 logger = logging.getLogger("nokv.rpc")
 
 BACKLOG = 4096

@@ -4,8 +4,6 @@ from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-__all__ = ["method"]
-
 
 def method(channel: Any, file: Any, service: str, name: str) -> Any:
     """Return the callable that a stub of `service` has as `name`. `file` is the generated module's DESCRIPTOR."""

@@ -7,21 +7,6 @@ from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 
-__all__ = [
-    "EPOCH_JUMP",
-    "PART_BYTES",
-    "SMALL_REGION_BYTES",
-    "Boundary",
-    "Peer",
-    "PeerRole",
-    "Region",
-    "RegionEpoch",
-    "RegionState",
-    "Store",
-    "StoreState",
-    "region_name",
-]
-
 PART_BYTES = 512 << 20
 """By default, a larger region is divided before it is copied."""
 SMALL_REGION_BYTES = 32 << 20

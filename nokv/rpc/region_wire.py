@@ -4,19 +4,6 @@ from nokv.errors import UsageError
 from nokv.pb import meta_pb2
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch, RegionState, Store, StoreState
 
-__all__ = [
-    "checked_text",
-    "current_region",
-    "epoch_from_pb",
-    "epoch_to_pb",
-    "peer_from_pb",
-    "peer_to_pb",
-    "region_from_pb",
-    "region_to_pb",
-    "store_from_pb",
-    "store_to_pb",
-]
-
 KEY_BYTES_MAX = 1 << 16
 TEXT_CHARS_MAX = 1024
 PEERS_MAX = 64

@@ -6,8 +6,6 @@ from typing import NamedTuple
 
 from nokv.errors import UsageError
 
-__all__ = ["RULES", "UNIT_PREFIX", "Role", "Rule", "parse_role", "role_of_units", "rule_of"]
-
 UNIT_PREFIX = "nokv:"
 """A certificate names its role in an organizational unit of its subject: `OU=nokv:reader`."""
 

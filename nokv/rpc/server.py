@@ -12,8 +12,6 @@ from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.limits import Limits
 from nokv.rpc.roles import Role, rule_of
 
-__all__ = ["open_server", "refusal_of"]
-
 REQUEST_BYTES_MAX = 4 << 20
 PREWRITE_BYTES_MAX = 16 << 20
 _DATA_PATH = ("/nokv.v1.Kv/", "/nokv.v1.TxnKv/")

@@ -13,8 +13,6 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_g
 from nokv.errors import NoKVError
 from nokv.pb import diagnostics_pb2
 
-__all__ = ["add_common_services", "reports_errors", "stats_to_pb"]
-
 _Unary = Callable[[Any, Any, Any], Awaitable[object]]
 
 

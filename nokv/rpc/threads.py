@@ -6,8 +6,6 @@ from concurrent.futures import Future
 
 from nokv.env.threads import ShieldedThread
 
-__all__ = ["in_own_thread"]
-
 
 async def in_own_thread[T](work: Callable[[], T]) -> T:
     """Return the result of `work()`, which runs on a new thread.

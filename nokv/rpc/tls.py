@@ -29,24 +29,6 @@ from nokv.env.paths import exists, expand_home
 from nokv.errors import NotSupported, NotTrusted, UsageError
 from nokv.rpc.keyring import find_certificate
 
-__all__ = [
-    "CA_FILE",
-    "CERTIFICATE_FILE",
-    "DAY_S",
-    "KEY_FILE",
-    "RENEW_DAYS",
-    "URGENT_DAYS",
-    "Tls",
-    "TlsFiles",
-    "TlsMaterial",
-    "expiry_text",
-    "load_tls",
-    "refusal",
-    "served_expiry_s",
-    "split_address",
-    "tls_for",
-]
-
 CA_FILE = "ca.crt"
 CERTIFICATE_FILE = "tls.crt"
 KEY_FILE = "tls.key"

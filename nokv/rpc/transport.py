@@ -21,17 +21,6 @@ from nokv.rpc.tls import Tls, refusal, split_address, tls_for
 if TYPE_CHECKING:
     from nokv.rpc.http2.server import Server
 
-__all__ = [
-    "Channels",
-    "Dialer",
-    "bind",
-    "bind_own_name",
-    "is_oversize",
-    "open_channel",
-    "peer_name",
-    "short_details",
-]
-
 MESSAGE_BYTES = 4 << 20
 """The default limit on the size of a received message."""
 

@@ -10,17 +10,6 @@ from collections.abc import Iterable
 from nokv.errors import UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = [
-    "advertised_address",
-    "check_listen",
-    "is_loopback",
-    "is_loopback_host",
-    "is_own_interface",
-    "is_wildcard",
-    "loopback_behind",
-    "loopback_warning",
-]
-
 logger = logging.getLogger("nokv.server")
 
 

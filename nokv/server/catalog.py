@@ -6,8 +6,6 @@ Pure: it does no IO. A name that ends with `*` stands for a family of names. The
 
 from functools import lru_cache
 
-__all__ = ["COUNTER", "GAUGE", "HISTOGRAM", "SECTIONS", "counter_name", "describe", "pages"]
-
 GAUGE, COUNTER, HISTOGRAM = "gauge", "counter", "histogram"
 
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {

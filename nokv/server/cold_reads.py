@@ -13,9 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import NoKVError
 
-__all__ = ["ColdReads"]
-
-
 logger = logging.getLogger("nokv.server")
 THREADS_MAX = 32
 """Maximum number of reads that wait for the disk at once. Further ones queue."""

@@ -16,8 +16,6 @@ import click
 from nokv.env.paths import expand_home
 from nokv.errors import UsageError
 
-__all__ = ["configurable"]
-
 SECTIONS = ("serve", "coordinator", "meta-root", "grpc", "redis", "dashboard")
 SHARED_KEYS = (
     "tls-dir",

@@ -7,8 +7,6 @@ The engine's own handoff (gilhandoff.pyx) does not help here, because only write
 
 import asyncio
 
-__all__ = ["Cooldowns"]
-
 WORK_S = 0.004
 COOLDOWN_S = 0.001
 """After each WORK_S of work, the loop is idle for this long, in which a waiting thread can take the GIL."""

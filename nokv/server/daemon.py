@@ -25,8 +25,6 @@ from nokv.server.vitals import vitals
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
 
-__all__ = ["Daemon", "run_daemon", "run_loop"]
-
 CERTIFICATE_CHECK_S = 10.0
 EXPIRY_WARNING_S = 3600.0
 """The interval at which the warning about an expiring certificate is repeated."""

@@ -3,8 +3,6 @@
 import logging
 import resource
 
-__all__ = ["room_for_connections", "room_for_monitors"]
-
 logger = logging.getLogger("nokv.server")
 
 OWN_FILES = 512

@@ -4,8 +4,6 @@ import logging
 import time
 from collections.abc import Callable
 
-__all__ = ["RefusedLogins"]
-
 logger = logging.getLogger("nokv.audit")
 
 PERIOD_S = 10.0

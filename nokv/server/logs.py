@@ -7,8 +7,6 @@ import structlog
 
 from nokv.api.literal import printable
 
-__all__ = ["configure_logging"]
-
 
 def _for_terminal(render: structlog.types.Processor) -> structlog.types.Processor:
     """Escape control characters before rendering, because a message can quote what a client sent."""

@@ -28,8 +28,6 @@ from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import split_address
 from nokv.server.catalog import COUNTER, GAUGE, counter_name, describe
 
-__all__ = ["MetricsServer", "Page", "flatten"]
-
 Collect = Callable[[], Mapping[str, object]]
 Page = tuple[int, str, bytes]
 """Status, content type and body."""

@@ -10,8 +10,6 @@ from nokv.rpc.tls import Tls, load_tls, split_address
 from nokv.server.addresses import check_listen, loopback_warning
 from nokv.server.descriptors import room_for_connections
 
-__all__ = ["DaemonOptions", "tls_of"]
-
 
 @dataclass(slots=True, frozen=True)
 class DaemonOptions:

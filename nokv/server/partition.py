@@ -16,8 +16,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-__all__ = ["HEAL_SIGNAL", "LOCAL_VARIABLE", "PARTITION_SIGNAL", "PartitionInjector"]
-
 LOCAL_VARIABLE = "NOKV_LOCAL_CLUSTER"
 """A local cluster sets this variable for its processes."""
 PARTITION_SIGNAL, HEAL_SIGNAL = signal.SIGUSR1, signal.SIGUSR2

@@ -20,8 +20,6 @@ from typing import Self
 from nokv._ext.threads.watchdog import Watchdog
 from nokv.env.threads import ShieldedThread
 
-__all__ = ["StallWatch", "report_while_disk_hangs"]
-
 logger = logging.getLogger("nokv.server")
 
 CHECK_S = 1.0

@@ -4,7 +4,5 @@ from collections.abc import Mapping, Sequence
 
 from nokv.api.stats import Stats
 
-__all__ = ["ServerStats"]
-
 type _Value = int | float | str | Stats | Sequence[_Value] | Mapping[str, _Value] | Mapping[int, _Value] | None
 type ServerStats = dict[str, _Value]

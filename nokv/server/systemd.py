@@ -6,8 +6,6 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ["notify", "reporting_failure", "watchdog_interval_s"]
-
 logger = logging.getLogger("nokv.server")
 
 

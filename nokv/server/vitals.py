@@ -14,8 +14,6 @@ from nokv.rpc.expiries import client_expiries
 from nokv.server.catalog import SECTIONS
 from nokv.server.options import DaemonOptions
 
-__all__ = ["vitals"]
-
 _HELP = {name: text for name, (_, text) in SECTIONS["Every server"].items()}
 
 _Series = dict[tuple[str, ...], latencies.Histogram]

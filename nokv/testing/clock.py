@@ -5,8 +5,6 @@ import threading
 from collections.abc import Callable
 from operator import itemgetter
 
-__all__ = ["FakeClock", "FakeSchedulingClock"]
-
 
 class FakeClock:
     """A `nokv.env.Clock`. `advance_*` moves both of its clocks, and `jump_wall_ms` only the wall clock."""

@@ -3,8 +3,6 @@
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["StepExecutor"]
-
 
 class StepExecutor:
     """A `nokv.env.Executor` that runs every step on the caller's thread.

@@ -13,8 +13,6 @@ from typing import Literal
 from nokv.env.files import absolute, file_mode, hold, let_go
 from nokv.env.ports import Buffer, DirectoryLock, Files, LogFile, WritableFile
 
-__all__ = ["Fault", "FaultFiles"]
-
 
 @dataclass(slots=True)
 class Fault:

@@ -13,8 +13,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Literal
 
-__all__ = ["CrashMode", "Directory", "Inode", "NameChange", "Node", "after_crash"]
-
 SECTOR_BYTES = 512
 
 CrashMode = Literal["process", "keep", "drop", "names", "torn", "random"]

@@ -19,8 +19,6 @@ from nokv.cluster.raft.types import Message
 from nokv.errors import NoKVError
 from nokv.testing.clock import FakeClock
 
-__all__ = ["SimEndpoint", "SimHandle", "SimLoop", "SimNetwork"]
-
 
 class SimHandle:
     __slots__ = ("args", "callback", "cancelled")

@@ -18,8 +18,6 @@ from nokv.cli.main import Interrupted, cli, run_command
 from nokv.cli.streams import output_descriptor
 from nokv_shell.sinks import ReaderGone, Sink
 
-__all__ = ["run_child"]
-
 
 def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: bool) -> int:
     """Run the command and return its exit code, or raise its error. Raise KeyboardInterrupt if Ctrl-C ended it.

@@ -14,8 +14,6 @@ from nokv_shell.target import target_options
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus
 
-__all__ = ["ClusterTarget"]
-
 
 class ClusterTarget:
     """Implements `Target` with a client. A URL of etcd or TiKV works too, with the data commands."""

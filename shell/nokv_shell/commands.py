@@ -10,8 +10,6 @@ from nokv.cli.output import output_option
 from nokv.cli.paths import TargetPath
 from nokv.cli.tree import summaries
 
-__all__ = ["ALIASES", "DATA", "IN_FAMILY", "OWN", "QUICK", "WRITES", "all_commands", "is_read_only"]
-
 DATA = frozenset({"get", "exists", "put", "edit", "del", "ttl", "expire", "scan", "keys", "count"})
 """Commands that use the session's open database, or its transaction."""
 

@@ -24,8 +24,6 @@ from nokv_shell.grammar import Command, read, takes_bytes
 from nokv_shell.lookup import Offers
 from nokv_shell.session import SETTINGS, Session
 
-__all__ = ["ShellCompleter"]
-
 OFFERS_MAX = 100
 KEYS_MAX = 20
 OF_THE_CLUSTER = frozenset({"region_id", "neighbour_id", "store_id", "peer_id", "name"})

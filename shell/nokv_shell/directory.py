@@ -17,8 +17,6 @@ from nokv.errors import Corruption, NotFound, NotSupported
 from nokv_shell.grammar import Command
 from nokv_shell.target import target_options
 
-__all__ = ["DirectoryTarget"]
-
 OF_A_DIRECTORY = frozenset({"check", "repair", "migrate"})
 """Commands whose --workdir is the session's database, even though they have no --coordinator."""
 

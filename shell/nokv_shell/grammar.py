@@ -19,8 +19,6 @@ from nokv.cli.words import Forms, Token, require_closed, words_of
 from nokv.errors import UsageError
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
 
-__all__ = ["Command", "intended_command", "parse", "read", "takes_bytes"]
-
 
 def takes_bytes(parameter: click.Parameter | None) -> bool:
     """Return True if the parameter is a key or a value, which may be written in any notation for bytes."""

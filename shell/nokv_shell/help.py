@@ -11,8 +11,6 @@ from nokv_shell.commands import OWN, all_commands
 from nokv_shell.grammar import read
 from nokv_shell.target import target_options
 
-__all__ = ["help_text"]
-
 TOPICS = {
     "data": "get exists put edit del ttl expire scan keys count tail",
     "families": "families use family",

@@ -9,8 +9,6 @@ from pygments.token import Comment, Error, Keyword, Name, String, Text
 from nokv.cli.words import Token, commands_of, comment_start, tokenize
 from nokv_shell.commands import ALIASES, all_commands
 
-__all__ = ["NoKVLexer"]
-
 _KINDS = {"option": Name.Attribute, "bare": Text, "onward": Comment}
 
 

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
-__all__ = ["Lookup", "Offers"]
-
 KEEP_S = 2.0
 Offers = dict[str, str]
 """Maps each completion candidate to the text shown next to it."""

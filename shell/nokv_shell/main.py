@@ -7,8 +7,6 @@ import sys
 from nokv.cli.streams import protect_standard_error, replace_closed_output
 from nokv.env.descriptors import fill_standard_descriptors
 
-__all__ = ["main"]
-
 
 def main() -> int:
     """Run the shell and return its exit code, which has the same meaning as that of `nokv`."""

@@ -6,8 +6,6 @@ from nokv.cli.connections import is_connection_name
 from nokv.cli.locations import resolve_target
 from nokv_shell.target import Target
 
-__all__ = ["open_target"]
-
 
 def open_target(text: str, tls_dir: str | None = None) -> Target:
     """Open the target that `text` names, in any form that `--db` takes.

@@ -17,8 +17,6 @@ from nokv_shell.opening import open_target
 from nokv_shell.script import piped_lines, read_script, report, run_lines
 from nokv_shell.session import Session
 
-__all__ = ["program"]
-
 
 def _main(
     target: str | None, db: str | None, output: str, theme: str | None, tls_dir: str | None, **options: Any

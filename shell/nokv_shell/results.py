@@ -15,8 +15,6 @@ from nokv.cli.words import READABLE_JSON_BYTES_MAX, on_screen, readable
 from nokv_shell.sinks import Sink
 from nokv_shell.target import Target
 
-__all__ = ["Results"]
-
 Row = dict[str, Any]
 KEY_WIDTH = 60
 ROW_KINDS = ("entries", "values", "exists", "root-log")

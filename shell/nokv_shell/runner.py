@@ -18,8 +18,6 @@ from typing import Any
 from nokv.env.threads import ShieldedThread
 from nokv_shell.sinks import Sink
 
-__all__ = ["routed", "run_interruptibly"]
-
 POLL_S = 0.05
 
 

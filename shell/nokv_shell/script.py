@@ -21,8 +21,6 @@ from nokv_shell.session import Session
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-__all__ = ["piped_lines", "read_script", "report", "run_lines"]
-
 WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # the byte-order marks with which UTF-16 begins
 IDLE_S = 0.1
 """A session rests if its pipe stays empty for this long. A program that sends line after line is quicker."""

@@ -44,8 +44,6 @@ from nokv_shell.sinks import Pager, ReaderGone, Sink, onward_sink, pager_command
 from nokv_shell.target import Target, named_target, names_target, target_options
 from nokv_shell.why import Failure, why_text
 
-__all__ = ["SETTINGS", "Session"]
-
 SCAN_LIMIT = 20
 """The default number of rows on a terminal without a pager."""
 CLEAR_SCREEN = "\x1b[H\x1b[2J"

@@ -16,8 +16,6 @@ from nokv.cli.streams import output_descriptor
 from nokv.cli.words import require_closed, tokenize
 from nokv.errors import NoKVError, UsageError
 
-__all__ = ["Pager", "ReaderGone", "Sink", "onward_sink", "pager_command"]
-
 
 class ReaderGone(BaseException):
     """The reader of the output has stopped reading. This ends the command, but is not an error."""

@@ -9,8 +9,6 @@ if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus
     from nokv_shell.grammar import Command
 
-__all__ = ["Target", "named_target", "names_target", "target_options"]
-
 _NAMING = frozenset({"--workdir", "--dir", "--coordinator", "--addr", "--expvar"})
 """The options, beside --db, with which a command can name a directory or a server."""
 _MAKES = {

@@ -32,8 +32,6 @@ from nokv_shell.lookup import Lookup
 from nokv_shell.script import report
 from nokv_shell.session import Session
 
-__all__ = ["history_path", "interact", "make_prompt"]
-
 LABEL_COLUMNS_MIN = 14
 """The toolbar keeps this much of the target's name, and shortens the hint instead."""
 

@@ -13,8 +13,6 @@ from nokv.cluster.keytext import format_key
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target
 
-__all__ = ["Failure", "why_text"]
-
 MEANINGS: dict[type, tuple[str, str]] = {
     errors.UsageError: ("The line was not understood.", "help"),
     errors.NotFound: ("The target answered, but has nothing with this name.", ""),

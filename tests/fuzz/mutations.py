@@ -5,8 +5,6 @@ import struct
 import zlib
 from collections.abc import Callable, Sequence
 
-__all__ = ["Mutations"]
-
 BYTES = (0, 1, 2, 3, 4, 8, 16, 63, 64, 127, 128, 129, 191, 192, 254, 255)
 NUMBERS = (0, 1, 2, 7, 8, 15, 16, 255, 256, 65535, 65536, 1 << 20, (1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 32)
 NUMBERS += ((1 << 56) - 1, 1 << 56, (1 << 63) - 1, 1 << 63, (1 << 64) - 16, (1 << 64) - 1)

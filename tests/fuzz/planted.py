@@ -9,8 +9,6 @@ from nokv.errors import Corruption
 from tests.fuzz.references import Refused
 from tests.fuzz.target import Target, seal_tail
 
-__all__ = ["BUGS", "planted"]
-
 BUGS = ("answers", "refuses", "untyped", "reads_behind", "hangs", "slow", "grows")
 
 

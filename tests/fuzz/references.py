@@ -9,8 +9,6 @@ from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
 
-__all__ = ["Pieces", "Refused", "batch", "lz4", "lz77", "memcomparable", "ranges", "segment", "value_records", "writes"]
-
 RECORD = struct.Struct("<IIB3sI")
 LIMIT = (1 << 56) - 1  # the largest sequence
 

@@ -9,8 +9,6 @@ from datetime import UTC, date, datetime, timedelta
 from operator import index
 from typing import Any
 
-__all__ = ["Parts", "leading_parts"]
-
 INT_BYTES_MAX = 127
 _ZERO_LENGTH = 0x80  # the length byte of the integer 0
 UUID_BYTES = 16

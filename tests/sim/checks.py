@@ -9,8 +9,6 @@ from tests.sim.values import SimNode, Violation
 if TYPE_CHECKING:
     from tests.sim.raft import RaftSim
 
-__all__ = ["Checks"]
-
 
 class Checks:
     """Checks each node against the history of the whole group, which it keeps across crashes."""

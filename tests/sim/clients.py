@@ -16,8 +16,6 @@ from tests.sim.values import ELECTION, KEYS, PLAIN, REQUEST, Machine, Pending, S
 if TYPE_CHECKING:
     from tests.sim.raft import RaftSim
 
-__all__ = ["Clients"]
-
 
 class Clients:
     def __init__(self, sim: RaftSim) -> None:

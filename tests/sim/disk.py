@@ -20,8 +20,6 @@ from nokv.errors import Corruption
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles, CrashMode
 
-__all__ = ["CRASHES", "NodeDisk", "Stored", "Violation"]
-
 GROUP = 1
 HOME = "raft"
 STATE = f"{HOME}/state"

@@ -20,8 +20,6 @@ from tests.sim.values import ELECTION, SimNode
 if TYPE_CHECKING:
     from tests.sim.raft import RaftSim
 
-__all__ = ["Nemesis"]
-
 
 class Nemesis:
     def __init__(self, sim: RaftSim) -> None:

@@ -42,8 +42,6 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.state import Lease, RootState
 from nokv.errors import NoKVError
 
-__all__ = ["VARIANTS", "Broken", "Exploration", "LeaseWorld", "Protocol", "Setting", "explore"]
-
 TTL_MS = 1_000
 QUANTUM_NS = 240_000_000
 FAR_PAST_NS = 2_000_000_000

@@ -19,8 +19,6 @@ from nokv.cluster.raft.snapshots import Snapshots
 from nokv.cluster.raft.types import NO_LIMIT, Activity
 from tests.sim.values import Bugs
 
-__all__ = ["MUTANTS"]
-
 
 # -- votes ------------------------------------------------------------------------------------------------------------
 class _VoteTwice(Elections):

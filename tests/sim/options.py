@@ -4,8 +4,6 @@ import random
 
 from tests.sim.values import Bugs
 
-__all__ = ["Options"]
-
 
 class Options:
     """The options of one run. Each run gets only some faults, because all at once would hide bugs that need two."""

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links
 
-__all__ = ["DIRECTIONS", "cut", "strike", "stutter"]
-
 DIRECTIONS = ("in", "out", "both")
 
 

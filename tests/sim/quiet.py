@@ -17,8 +17,6 @@ from tests.sim.values import ELECTION, ELECTION_TICKS, HEARTBEAT_TICKS, TICK, Si
 if TYPE_CHECKING:
     from tests.sim.raft import RaftSim
 
-__all__ = ["Hibernation"]
-
 GROUP = 1
 
 

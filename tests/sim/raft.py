@@ -65,8 +65,6 @@ from tests.sim.values import (
     Violation,
 )
 
-__all__ = ["RaftSim"]
-
 LIVENESS_ELECTIONS = 20
 PROMISE = TICK * (ELECTION_TICKS - 1)
 """With lease reads, how long a member promises not to vote for another node, measured by its own clock."""

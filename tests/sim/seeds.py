@@ -27,8 +27,6 @@ from tests.sim.values import SimReport, Violation
 from tests.support.knobs import draw, knobs
 from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
-__all__ = ["SYSTEMS", "Found", "Outcome", "System", "first_found", "run_seed"]
-
 Report = SimReport | ControlReport | ClusterReport
 
 

@@ -10,8 +10,6 @@ from nokv.admin.core.loop import run_to_end
 from nokv.admin.core.system import connect_admin
 from nokv.rpc.tls import Tls
 
-__all__ = ["AdminClient", "CoordinatorAdmin", "FakeAdminClock", "RootAdmin", "entered", "wait_until"]
-
 
 class _Blocking:
     """The client of one server, with each method run to its end."""

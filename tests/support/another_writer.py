@@ -5,8 +5,6 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any
 
-__all__ = ["as_another_task", "as_another_writer"]
-
 
 def as_another_writer[T](write: Callable[..., T], *arguments: Any) -> T:
     """Make a blocking call as if another thread had made it."""

@@ -4,8 +4,6 @@ import os
 
 import pytest
 
-__all__ = ["own_allocator", "without_leaks"]
-
 own_allocator = pytest.mark.skipif(
     "libasan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer's allocator is measured"
 )

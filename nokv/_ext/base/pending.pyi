@@ -2,8 +2,6 @@ from typing import Any, Self, final
 
 from nokv.api.types import Range
 
-__all__ = ["ABSENT", "PendingWrites", "Walk"]
-
 ABSENT: Any
 
 class PendingWrites[Expiry]:

@@ -18,8 +18,6 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.cursor cimport compare_bytes
 
-__all__ = ["ABSENT", "PendingWrites", "Walk"]
-
 cdef object absent = object()
 ABSENT = absent                     # returned instead of a value if the transaction has not written the key
 

@@ -1,7 +1,5 @@
 """Unsigned integers in base 128, the lowest seven bits first, for the formats that Python writes. Pure."""
 
-__all__ = ["varint"]
-
 
 def varint(value: int) -> bytes:
     """Encode `value` as protobuf does: the high bit of a byte says that another byte follows."""

@@ -25,8 +25,6 @@ from operator import index
 
 from nokv._ext.typed.rows import StartsWith, exact_int
 
-__all__ = ["Parts", "begins_with_tag", "is_part", "leading_parts"]
-
 import_datetime()
 
 cdef enum:

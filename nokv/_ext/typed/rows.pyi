@@ -1,8 +1,6 @@
 from collections.abc import Callable, Iterable
 from typing import Any, final
 
-__all__ = ["REFUSALS", "RowCodec", "StartsWith", "decode_int", "encode_int", "encode_text", "exact_int"]
-
 REFUSALS: tuple[type[Exception], ...]
 
 @final

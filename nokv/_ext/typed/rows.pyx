@@ -12,8 +12,6 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from operator import index
 
-__all__ = ["REFUSALS", "RowCodec", "StartsWith", "decode_int", "encode_int", "encode_text", "exact_int"]
-
 REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)       # with these, a codec refuses a key or a value
 
 cdef uint64_t INT_OFFSET = 1ULL << 63       # added to a signed integer, so that its bytes sort as the numbers do

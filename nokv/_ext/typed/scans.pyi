@@ -1,8 +1,6 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
-__all__ = ["WrappedScan"]
-
 class WrappedScan[T](Iterator[T]):
     def __init__(
         self, items: Iterator[Any], source: object = None, decode: Callable[[Any], T] | None = None

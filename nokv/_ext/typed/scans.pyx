@@ -5,8 +5,6 @@ from types import GenericAlias
 
 from nokv.errors import UsageError
 
-__all__ = ["WrappedScan"]
-
 
 cdef class WrappedScan:
     """An iterator with `fetch`, `close` and `with`. After an error it also raises at its end.

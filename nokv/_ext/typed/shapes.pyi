@@ -1,8 +1,6 @@
 from collections.abc import Callable, Iterable
 from typing import Any, final
 
-__all__ = ["JsonCodec", "Shape"]
-
 @final
 class Shape:
     @property

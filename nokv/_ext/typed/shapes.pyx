@@ -15,8 +15,6 @@ from libc.stdint cimport int64_t
 
 from datetime import UTC
 
-__all__ = ["JsonCodec", "Shape"]
-
 import_datetime()
 
 cdef object UTC_ZONE = UTC, ABSENT = object()

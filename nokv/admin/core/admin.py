@@ -30,8 +30,6 @@ from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 from nokv.rpc.callers import Failover, NoAnswer
 from nokv.rpc.tls import Tls
 
-__all__ = ["Admin", "NotYet", "Settings", "ShowProgress", "require"]
-
 CALL_S = 5.0
 """The default timeout of a call."""
 FAILOVER_S = 3.0

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-__all__ = ["is_interrupt", "run_to_end"]
-
 WAKE_S = 0.1
 """The loop wakes this often, because the shell can interrupt a command only while that runs Python code."""
 CLEAN_UP_S = 60.0

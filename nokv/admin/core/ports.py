@@ -8,8 +8,6 @@ from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.rpc.tls import Tls
 
-__all__ = ["Clock", "Network"]
-
 
 class Network(Protocol):
     """Makes clients of the process at one address, which are cheap and need not be closed.

@@ -7,8 +7,6 @@ from nokv.errors import NotFound
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.rpc.region import Region
 
-__all__ = ["ClusterState"]
-
 
 @dataclass(slots=True)
 class ClusterState:

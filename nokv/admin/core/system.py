@@ -30,8 +30,6 @@ from nokv.rpc.http2.metadata import user_agent
 from nokv.rpc.tls import Tls, refusal, served_expiry_s, split_address
 from nokv.rpc.transport import short_details
 
-__all__ = ["connect_admin"]
-
 IDLE_S_MAX = 1.0
 """A connection that has been idle for longer is replaced, because its server's machine may have restarted."""
 

@@ -22,8 +22,6 @@ from nokv.errors import NoKVError, NotFound
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.rpc.region import Region
 
-__all__ = ["check_regions", "diverging_stores"]
-
 AHEAD = (0, 10, 0, 100, 1_000, 10, 100, 1_000, 0)
 """For each attempt, the distance of the chosen entry from the newest applied one.
 

@@ -12,8 +12,6 @@ from nokv.admin.maintenance.facts import Facts
 from nokv.api.hints import Hint
 from nokv.cluster.control import NEWEST_FORMAT, STORE_SILENT_MS
 
-__all__ = ["convert_without", "heard_stores", "is_conversion", "missing_members", "required_members"]
-
 
 def required_members(facts: Facts) -> set[str]:
     """Return the names of the processes that must answer before the cluster is converted."""

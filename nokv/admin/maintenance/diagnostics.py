@@ -21,8 +21,6 @@ from nokv.errors import NoKVError, NotFound, Unavailable
 from nokv.pb import diagnostics_pb2 as pb
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
-__all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot", "release", "slow", "stats", "survey"]
-
 TIMEOUT_S = 3.0
 """A process that takes longer to answer is named under "missing"."""
 

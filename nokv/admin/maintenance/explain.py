@@ -8,8 +8,6 @@ from nokv.engine.tools.explain import ExplainedStep
 from nokv.errors import DeadlineExceeded, NotLeader, RetryError, Unavailable
 from nokv.pb.coordinator_pb2 import Route
 
-__all__ = ["explain_get"]
-
 
 async def explain_get(admin: Admin, key: bytes) -> tuple[list[ExplainedStep], int | None]:
     """Return the steps of a get, and the value's size or None. Like a client, it retries during an election."""

@@ -33,31 +33,6 @@ from nokv.rpc.region import Region
 from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, expiry_text, split_address
 
-__all__ = [
-    "HEARTBEAT_DUE_MS",
-    "TIMEOUT_S",
-    "CoordinatorFacts",
-    "Facts",
-    "NoMetaRoot",
-    "OperationFacts",
-    "RootFacts",
-    "StoreFacts",
-    "any_store_runs",
-    "collect",
-    "coordinator_facts",
-    "coverage_problems",
-    "expiring_clients",
-    "gather",
-    "lease_reporter",
-    "leaving_roots",
-    "retired_hosts",
-    "root_status",
-    "roots_out_of_reach",
-    "store_facts",
-    "store_status",
-    "voting_roots",
-]
-
 DAY_S = 86_400
 TIMEOUT_S = 1.5
 """A process that takes longer to answer counts as silent."""

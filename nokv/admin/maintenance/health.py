@@ -39,33 +39,6 @@ if TYPE_CHECKING:
     from nokv.cluster.clients.store import RegionStatus
     from nokv.cluster.control import CatchUpProgress, Reach
 
-__all__ = [
-    "FIND_STORES",
-    "FIRST_STORE",
-    "IF_LOST",
-    "IF_RETIRED",
-    "MOVE_DIRECTORY",
-    "NEW_META_ROOT",
-    "NEW_STORE",
-    "REBUILD_ROOT",
-    "RECOVER_REGIONS",
-    "RECOVER_ROOT",
-    "RECREATE_REGIONS",
-    "RESTORE",
-    "RESTORE_BACKUP",
-    "START_IT",
-    "Finding",
-    "Severity",
-    "cluster_findings",
-    "disruptions",
-    "duration",
-    "judge",
-    "next_commands",
-    "reach_problem",
-    "region_json",
-    "risks",
-]
-
 MIB = 1 << 20
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""

@@ -8,8 +8,6 @@ from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import Busy, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.rpc.region import Region
 
-__all__ = ["NoLeader", "leader_among", "leader_of", "leader_soon", "leader_status", "route_of", "with_leader"]
-
 LEADER_HOPS_MAX = 5
 """Maximum number of leader hints that `leader_status` follows."""
 

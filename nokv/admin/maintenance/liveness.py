@@ -15,8 +15,6 @@ from nokv.errors import NotTrusted, Unavailable
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import StoreView
 
-__all__ = ["POLL_S", "answer_of", "has_new_heartbeat", "publish_departure", "running_stores", "store_runs"]
-
 POLL_S = 0.5
 """The pause between two readings of all stores or regions."""
 

@@ -17,8 +17,6 @@ from nokv.rpc.region import Region
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["RegionGoal", "RegionLoss", "RegionsRecovered", "recover_regions"]
-
 
 @dataclass(frozen=True, slots=True)
 class RegionGoal:

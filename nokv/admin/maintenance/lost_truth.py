@@ -22,8 +22,6 @@ from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.rpc.region import Store
 from nokv.rpc.region_wire import region_from_pb
 
-__all__ = ["RootGoal", "RootRecovered", "ask_stores", "recover_root"]
-
 
 @dataclass(frozen=True, slots=True)
 class RootGoal:

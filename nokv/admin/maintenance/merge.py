@@ -13,8 +13,6 @@ from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import UsageError
 from nokv.rpc.region import Region
 
-__all__ = ["merge_regions", "regions_at"]
-
 
 async def merge_regions(admin: Admin, target_id: int, source_id: int) -> Merge:
     """Merge the source region into the target, after moving the source to the target's stores if necessary.

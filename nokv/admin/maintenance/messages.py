@@ -2,8 +2,6 @@
 
 from typing import Any
 
-__all__ = ["message_values"]
-
 ENUM_PREFIXES = ("ROOT_EVENT_", "PEER_ROLE_", "REGION_STATE_", "STORE_STATE_")
 
 

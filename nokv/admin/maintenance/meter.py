@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from nokv.admin.core.admin import Admin
 from nokv.errors import NoKVError
 
-__all__ = ["CopyMeter"]
-
 INTERVAL_S = 0.5
 CALL_S = 1.0
 

@@ -38,8 +38,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import Boundary, PeerRole, Region
 
-__all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]
-
 ELECTION_S = 10.0
 """How long a command waits for its regions to elect leaders before it begins."""
 

@@ -23,8 +23,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import PeerRole
 
-__all__ = ["LedRegion", "Probes", "run_probes"]
-
 HOLD_MS = 10_000
 """How long the versions at the timestamp are kept for the reads."""
 READS_MAX = 64

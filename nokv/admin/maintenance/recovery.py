@@ -39,8 +39,6 @@ from nokv.rpc.region_wire import region_from_pb
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["NoCopyLeft", "NothingToRecover", "Recovery", "RecoveryPlan"]
-
 REGIONS_PER_BATCH = 100
 UNKNOWN_JUMPS = 16
 """The epoch of a lost region that the log lacks is taken to be at most this many jumps beyond all that it has."""

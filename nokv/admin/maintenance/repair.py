@@ -35,8 +35,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import PART_BYTES, Peer, Region
 
-__all__ = ["Goal", "Progress", "assess", "check_repair", "default_replicas", "repair"]
-
 RENEW_S = 10.0
 """A command repeats its request this often, well before the coordinator forgets it."""
 IDLE_S = 60.0

@@ -18,8 +18,6 @@ from nokv.admin.maintenance.reports import Drain, StoreReplacement
 from nokv.errors import NotFound, PreconditionFailed
 from nokv.pb.coordinator_pb2 import StoreView
 
-__all__ = ["drain_store", "follow_drain", "replace_store", "retire_store", "retire_unless_back"]
-
 PUBLISHED_WITHIN_S = 3.0
 """The removal of a replica normally reaches the rooted log within this time."""
 FOLLOW_S = 1.0

@@ -12,8 +12,6 @@ from nokv.cluster.metaroot.client import CHANGE_S, RootCalls
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.pb import root_pb2
 
-__all__ = ["change_member", "convert", "members_now"]
-
 WAIT_S = 20.0
 
 

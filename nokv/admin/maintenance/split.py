@@ -9,8 +9,6 @@ from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import Busy, NotFound, PreconditionFailed
 from nokv.rpc.region import Region
 
-__all__ = ["split_region"]
-
 
 async def split_region(admin: Admin, key: bytes, region_id: int = 0) -> Split:
     """Split a region at `key`, or in the middle by size if `key` is empty.

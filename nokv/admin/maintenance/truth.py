@@ -18,8 +18,6 @@ from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, Unavailable
 from nokv.pb import root_pb2
 
-__all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events", "root_state"]
-
 PAGE = 500
 """The number of events that one call reads."""
 

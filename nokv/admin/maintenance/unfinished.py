@@ -6,8 +6,6 @@ from nokv.admin.maintenance.reports import MoveRow
 from nokv.cluster.clients.store import Progress
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["is_moving", "move_row"]
-
 
 def is_moving(region: Region) -> bool:
     """Return True during a move. The only sign of an expansion is a learner."""

@@ -17,8 +17,6 @@ from nokv.cluster.control import FORMATS, NEWEST_FORMAT, is_too_old, no_rolling_
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.rpc.region import PeerRole
 
-__all__ = ["enable_format", "finish_upgrade", "prepare_restart", "upgrade_status", "wait_healthy"]
-
 SETTLE_S = 1.0
 """After a leader transfer, active clients find the new leader within this time."""
 RESUME_S = 2.0

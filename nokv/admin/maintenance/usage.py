@@ -9,8 +9,6 @@ from nokv.errors import NotFound, RetryError, Unavailable
 from nokv.pb import admin_pb2
 from nokv.pb.coordinator_pb2 import Route
 
-__all__ = ["cluster_usage"]
-
 ATTEMPTS_MAX = 4
 
 

@@ -30,8 +30,6 @@ from nokv.rpc.region_wire import region_from_pb
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["cluster", "execution", "hosted_regions", "leases", "overview", "regions", "stores"]
-
 
 async def cluster(
     admin: Admin,

@@ -24,20 +24,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption
 
-__all__ = [
-    "CHECKPOINT_NAME",
-    "LEFT",
-    "MILESTONES",
-    "ROLLBACK_STARTED",
-    "Checkpoint",
-    "Rollout",
-    "Stage",
-    "check_checkpoint_name",
-    "load_checkpoint",
-    "remove_checkpoint",
-    "save_checkpoint",
-]
-
 CHECKPOINT_NAME = "MIGRATION.json"
 # The first two fields of every checkpoint, with any white space.
 _START = re.compile(rb'"format":\s*\d+,\s*"crc32c":')

@@ -42,8 +42,6 @@ from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["ExpandResult", "expand"]
-
 
 class _Effect(Enum):
     """The work that is left for a target. A dry run reports the value as its outcome."""

@@ -12,8 +12,6 @@ from typing import Protocol
 
 from nokv.errors import NoKVError, UsageError
 
-__all__ = ["NO_FAILPOINTS", "FailpointHit", "Failpoints", "parse_failpoints"]
-
 
 class FailpointHit(NoKVError):
     """A test asked for this failure."""

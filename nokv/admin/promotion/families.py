@@ -9,8 +9,6 @@ from nokv.cluster.keyspace import PLAIN_NAME, check_family_name
 from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.errors import PreconditionFailed, UsageError
 
-__all__ = ["rename_family"]
-
 BATCH_BYTES_MAX = 1 << 20
 
 

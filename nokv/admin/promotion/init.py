@@ -48,8 +48,6 @@ from nokv.rpc.region import Peer, Region
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["DEFAULT_IDS", "InitResult", "check_left_behind", "init", "seed_region", "validate"]
-
 
 class _Ids(NamedTuple):
     store_id: int

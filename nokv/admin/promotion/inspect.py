@@ -19,8 +19,6 @@ from nokv.env.ports import Buffer, DirectoryLock, Files, LogFile, WritableFile
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["OverlayFiles", "open_for_reading"]
-
 
 def open_for_reading(workdir: str, mode: str, files: Files, *, wal_retainers: tuple[str, ...] = ()) -> DB:
     """Open a directory so that all writes are discarded. Raises Locked if it is open for writing elsewhere.

@@ -15,8 +15,6 @@ from nokv.errors import NoKVError, NotFound, Unavailable
 if TYPE_CHECKING:
     from nokv.admin.core.admin import Admin
 
-__all__ = ["NO_REGION", "ClusterView", "view_at", "view_through"]
-
 NO_REGION = "the cluster has no region yet"
 
 

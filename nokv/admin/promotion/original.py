@@ -16,8 +16,6 @@ from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import PARTIAL, in_the_way
 from nokv.env.ports import Executor, Files
 
-__all__ = ["has_original", "keep_original", "open_original", "remove_original"]
-
 FOLDER = f"{PARTIAL}original"
 """The prefix shows that NoKV has made the folder. Its content is that of any other database."""
 

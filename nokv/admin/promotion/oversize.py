@@ -15,8 +15,6 @@ from nokv.cluster.mvcc.walks import walks
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["check_sizes"]
-
 NAMED_MAX = 10
 """A message names this many keys. One more is collected, which shows that the list is incomplete."""
 READ_MAX = 128 << 20

@@ -19,8 +19,6 @@ from nokv.errors import DeadlineExceeded, NotSupported, PreconditionFailed
 from nokv.rpc.region import PART_BYTES as WHOLE_BYTES_MAX
 from nokv.rpc.region import Region
 
-__all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]
-
 PART_BYTES = 256 << 20
 """The default size above which a part is halved before it is copied."""
 GROWN_REPLICAS = 3

@@ -17,8 +17,6 @@ from nokv.cluster.raftstore.plans.membership import MembersMissing, check_majori
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.rpc.region import PeerRole
 
-__all__ = ["PeerRequest", "remove_peer", "transfer_leader"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerRequest:

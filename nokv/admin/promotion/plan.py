@@ -34,8 +34,6 @@ from nokv.errors import Busy, Locked, ModeError, NoKVError, NotFound, UsageError
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["Blocker", "Plan", "families_to_promote", "family_in_use", "named_families", "plan", "store_regions"]
-
 CLUSTER_FAMILIES = ("lock", "write", "default")  # A store keeps the data of transactions in these.
 LOCAL_FAMILY = "local"  # A store keeps its own metadata here, such as its regions.
 ORDER_FAMILY = "plyvel.order"  # It holds data only if the keys have a plyvel comparator.

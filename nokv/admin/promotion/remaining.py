@@ -12,8 +12,6 @@ from nokv.rpc.region import Peer, Region
 if TYPE_CHECKING:
     from nokv.cluster.clients.store import StoreCalls
 
-__all__ = ["StoreRegions"]
-
 
 @dataclass(frozen=True, slots=True)
 class StoreRegions:

@@ -38,8 +38,6 @@ from nokv.rpc.region import Peer
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["STEPS", "RollbackResult", "check_rollback", "rollback", "rollback_command"]
-
 STEPS = ("rollback-started", "mode-closed", "store-forgotten", "seed-snapshot-removed", "mode-removed")
 """The names of the failpoints, one after each step."""
 

@@ -22,16 +22,6 @@ from nokv.env.ports import Files
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = [
-    "RolloutLog",
-    "Target",
-    "checked_status",
-    "format_target",
-    "members_of",
-    "parse_target",
-    "with_address",
-]
-
 _TARGET = re.compile(r"([0-9]{1,20}):([0-9]{1,20})(?:@(.+))?", re.ASCII)
 ID_MAX = (1 << 64) - 1
 

@@ -21,19 +21,6 @@ from nokv.errors import Corruption
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = [
-    "SEED_DIRECTORY",
-    "SEED_MANIFEST",
-    "SeedFile",
-    "SeedManifest",
-    "check_seed_names",
-    "export_seed",
-    "load_seed",
-    "open_seed",
-    "remove_seed",
-    "verify_seed",
-]
-
 SEED_DIRECTORY = "seed-snapshot"
 SEED_MANIFEST = "SEED.json"
 SEED_START = b'{\n  "format": 1,\n  "crc32c": '

@@ -22,8 +22,6 @@ from nokv.errors import Unavailable
 if TYPE_CHECKING:
     from nokv.admin.core.admin import Admin
 
-__all__ = ["Report", "Status", "report", "resume_hint", "status", "status_of_cluster", "with_view"]
-
 GROW_IT = "serving; grow it: nokv migrate expand --addr STORE_ADDR --region REGION --target STORE:PEER@ADDR"
 
 _DONE_SO_FAR = {

@@ -25,8 +25,6 @@ from pyarrow import types
 from nokv._ext.text.pages import split_cells
 from nokv.backup.transfer.bad_rows import BadRow, shown
 
-__all__ = ["NULL", "json_cells", "plain_cells", "quote"]
-
 NULL = "null"
 quote: Callable[[str], str] = json.encoder.encode_basestring
 

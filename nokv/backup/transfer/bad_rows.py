@@ -1,7 +1,5 @@
 """The error of one row of an imported file, and the way in which errors quote the file. Pure."""
 
-__all__ = ["MEMORY_HINT", "BadRow", "shown"]
-
 SHOWN_CHARACTERS = 40
 MEMORY_HINT = "a row takes several times its size in memory: allow more, or cut the row into several keys"
 

@@ -13,8 +13,6 @@ from nokv._ext.text.pages import paged
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["BulkRows", "PackedPage", "Pair", "StageProgress", "is_full", "pages_of"]
-
 Pair = tuple[bytes, bytes]
 StageProgress = Callable[[str, int, int], None]
 """Receives the name of a stage, the bytes that are done, and their estimated total, which is 0 if it is unknown."""

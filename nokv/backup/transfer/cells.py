@@ -15,8 +15,6 @@ from nokv.backup.transfer.reading import (
     from_base64,
 )
 
-__all__ = ["ODD_KEY", "ODD_VALUE", "CellEncoder", "from_cell"]
-
 # A spreadsheet shows and saves a number of 12 or more digits in this form, which loses the other digits.
 _SHORTENED = r"\d(?:[.,]\d{1,5})?E\+(?:1[1-9]|[2-9]\d)\Z"
 # Text that begins like this is written with `text:`. It looks like an encoded cell, a formula or a shortened number, or

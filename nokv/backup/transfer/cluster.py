@@ -24,8 +24,6 @@ from nokv.errors import Conflict, NoKVError
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["AsyncClusterRows", "ClusterRows"]
-
 
 EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20

@@ -31,16 +31,6 @@ from nokv.backup.transfer.reading import (
 )
 from nokv.errors import UsageError
 
-__all__ = [
-    "SEPARATORS",
-    "SEPARATOR_NAMES",
-    "TableShape",
-    "may_be_header",
-    "read_table_header",
-    "refuse_title",
-    "top_lines",
-]
-
 SEPARATORS = ",;\t|"
 HEADER_LINES_MAX = 200
 """Maximum number of lines of a header whose quoted names have line breaks."""

@@ -40,8 +40,6 @@ from nokv.backup.transfer.reading import (
     utf8_of,
 )
 
-__all__ = ["csv_batches"]
-
 FIELD_CHARACTERS_MAX = 2**31 - 1
 EXTRA_CELLS_MAX = 1 << 14  # A very long line with more cells than this beyond the columns is no row.
 _MIB = 1 << 20

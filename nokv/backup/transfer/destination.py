@@ -20,8 +20,6 @@ from nokv._ext.base.disk import may_chown
 from nokv.env.whole import replacing
 from nokv.errors import PreconditionFailed, UsageError
 
-__all__ = ["check_format", "promised_format", "writing"]
-
 # The format that each ending of a file name stands for.
 _FORMATS = {
     ending: name

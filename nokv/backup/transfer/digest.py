@@ -14,8 +14,6 @@ from nokv.cluster.mvcc.walks import walks
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["ALL_EXPIRED_MS", "ContentDigest"]
-
 ALL_EXPIRED_MS = (1 << 64) - 1
 """A time by which every value with a time to live has expired."""
 

@@ -14,8 +14,6 @@ from nokv.engine.server_api import may_expire, new_batch
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["DirectoryRows"]
-
 PACKED_PAGE_BYTES = 512 << 10  # A copy compares and hashes two such pages while they are in the processor's cache.
 MAPPED_BYTES_MAX = 16 << 20
 """After this many bytes of rows the mapped tables are released, so the process does not grow with the directory."""

@@ -18,8 +18,6 @@ from typing import Any
 
 from nokv.errors import Corruption, Locked, NotFound, NotSupported, UsageError
 
-__all__ = ["KINDS", "foreign_kind", "open_foreign"]
-
 KINDS = {"leveldb": "LevelDB", "rocksdb": "RocksDB"}
 _PACKAGES = {"leveldb": "plyvel", "rocksdb": "rocksdict"}
 _TABLES = (".ldb", ".sst", ".blob")

@@ -8,9 +8,6 @@ from typing import Any, TextIO
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.long_lines import RowSize
 
-__all__ = ["JsonArray"]
-
-
 CHUNK_CHARACTERS = 1 << 17
 TOKEN_CHARACTERS_MAX = 12  # an error this close to the end of the text may be a token that is cut off, such as "fals"
 _SPACE = re.compile(r"[ \t\r\n\ufeff]*")

@@ -36,8 +36,6 @@ from nokv.backup.transfer.reading import (
 )
 from nokv.errors import UsageError
 
-__all__ = ["array_batches", "json_batches", "json_hint", "skip_hint"]
-
 _JSON_FIELDS = frozenset(COLUMNS)
 _SCAN_FIELDS = _JSON_FIELDS | {"schema_version", "kind", "typed_key"}  # `nokv scan --output jsonl` adds these
 _SCAN_KINDS = ("entries", "value", "values")  # the kinds of `scan` and `get`

@@ -15,8 +15,6 @@ from nokv.api.codecs import key_codec
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.errors import UsageError
 
-__all__ = ["KeyColumns"]
-
 
 def _whole_number(text: str) -> int:
     if not re.fullmatch(r"[+-]?[0-9]+(?:\.0+)?", text):  # programs without nullable integers add .0

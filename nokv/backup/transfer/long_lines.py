@@ -6,8 +6,6 @@ from typing import TextIO
 
 from nokv.backup.transfer.bad_rows import BadRow
 
-__all__ = ["LINE", "RowSize", "finish_line"]
-
 ROW_BYTES_MAX = (1 << 30) + (1 << 19)  # the longest value, and room for a key and the names of the fields
 PIECE_CHARACTERS = 1 << 20
 IN_MEMORY_BYTES_MAX = 64 << 20

@@ -11,8 +11,6 @@ from collections.abc import Iterable, Iterator
 from nokv.api.types import Row
 from nokv.backup.transfer.bad_rows import shown
 
-__all__ = ["OddRows"]
-
 COMPARED_ROWS = 20
 _NUMBER = re.compile(r"\W{0,2}\d[\d\s.,'/:TZ+-]*(?:[eE][+-]?\d+)?\W{0,2}")
 """Matches a number, a date or a time: digits with separators and an exponent, and up to two symbols on each side."""

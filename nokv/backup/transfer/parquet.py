@@ -49,8 +49,6 @@ except ModuleNotFoundError:
 from nokv.backup.transfer.arrow_json import NULL, json_cells, plain_cells, quote
 from nokv.backup.transfer.parquet_sizes import rows_per_read, small_slices
 
-__all__ = ["ReadOptions", "read_parquet", "read_parquet_folder"]
-
 READ_ROWS_MAX = 2000
 READ_BYTES = 1 << 20
 _TEXT_OR_BYTES = ("NONE", "STRING", "ENUM", "JSON", "BSON")  # the logical types of byte arrays that need no conversion

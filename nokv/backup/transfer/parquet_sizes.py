@@ -13,8 +13,6 @@ import pyarrow.compute
 import pyarrow.parquet
 from pyarrow import types
 
-__all__ = ["rows_per_read", "small_slices"]
-
 BATCH_BYTES = 4 << 20
 VALUE_BYTES = 64  # the memory that a value takes as a Python string, besides its text
 REPEATED_BYTES_MAX = 16 << 20  # for one column of a batch, if each value were the longest of its dictionary

@@ -18,8 +18,6 @@ try:
 except ModuleNotFoundError:
     raise UsageError("Parquet needs pyarrow", hint="pip install pyarrow") from None
 
-__all__ = ["text_columns", "write_parquet"]
-
 GROUP_ROWS_MAX = 1 << 17
 GROUP_BYTES = 32 << 20
 """A row group is written when it has this many rows or bytes."""

@@ -17,18 +17,6 @@ from urllib.parse import unquote
 from nokv.backup.transfer.bad_rows import shown
 from nokv.errors import UsageError
 
-__all__ = [
-    "PARQUET_MAGIC",
-    "TYPES",
-    "Folder",
-    "Part",
-    "enclosing_partitions",
-    "is_parquet",
-    "list_folder",
-    "partition_values",
-    "refuse_part_of_logged_table",
-]
-
 PARQUET_MAGIC = b"PAR1"
 _NULL = "__HIVE_DEFAULT_PARTITION__"  # stands for a missing value in the name of a subfolder
 _WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")

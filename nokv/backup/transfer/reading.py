@@ -22,33 +22,6 @@ from nokv.backup.transfer.key_columns import KeyColumns
 from nokv.backup.transfer.long_lines import LINE, finish_line
 from nokv.errors import UsageError
 
-__all__ = [
-    "BATCH_CHARACTERS",
-    "CELL_CHARACTERS_MAX",
-    "COLUMNS",
-    "DROP_HINT",
-    "INVALID_BYTE",
-    "KEY_BYTES_MAX",
-    "KEY_COLUMN_HINT",
-    "LONG_LINE_CHARACTERS",
-    "NAMES_SHOWN_MAX",
-    "SKIPPED",
-    "TITLE_LINES_MAX",
-    "VALUE_BYTES_MAX",
-    "Layout",
-    "NotRows",
-    "check_sizes",
-    "columns_option",
-    "expiry_of",
-    "from_base64",
-    "is_cut",
-    "lines_of",
-    "located_error",
-    "next_part",
-    "rows_of",
-    "utf8_of",
-]
-
 COLUMNS = ("key", "value", "expires_at_ms")
 SKIPPED = "-"  # in `Layout.columns`, a column that is left out
 EXPIRY_MS_LIMIT = 1 << 53  # a copy of the engine's limit, because the engine is not loaded for a cluster

@@ -14,8 +14,6 @@ from typing import IO
 
 from nokv._ext.text.keyset import LEVELS, KeySet
 
-__all__ = ["RepeatedKeys"]
-
 KEY_OVERHEAD_BYTES = 80  # for its header and its slots, also while the set grows or is split
 MEMORY_BYTES_MAX = 24 << 20  # at this bound the keys are moved to the temporary file
 

@@ -8,8 +8,6 @@ from contextlib import suppress
 
 from nokv.api.types import Row
 
-__all__ = ["Spool"]
-
 MEMORY_BYTES_MAX = 1 << 20  # A smaller spool needs no file.
 OPTIONAL_BYTES_MAX = 256 << 20
 """An optional spool in the temporary folder, which may be in memory, gives up at this size."""

@@ -14,8 +14,6 @@ from nokv.backup.transfer.cells import CellEncoder
 from nokv.backup.transfer.reading import COLUMNS
 from nokv.errors import PreconditionFailed
 
-__all__ = ["refuse_expiries", "write_rows"]
-
 
 class Writable(Protocol):
     def write(self, text: str, /) -> object: ...

@@ -17,8 +17,6 @@ from nokv.env.locks import interrupt_safe
 from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
-__all__ = ["NO_LEASE", "Leases"]
-
 LEASE_MS = 3000
 FAILED = b"failed"  # stored in place of a lease whose owner has no result
 FAILED_MS = 1000  # how long that stays

@@ -17,8 +17,6 @@ from nokv.cache.memoize.leases import NO_LEASE, Leases
 from nokv.cache.store import log
 from nokv.errors import NoKVError, Unavailable
 
-__all__ = ["Backing", "Memo", "memoized"]
-
 PAUSE_MIN_S = 0.001  # a waiter's first pause, which then doubles
 PAUSE_MAX_S = 0.05
 BYPASS_FACTOR = 4  # an unreachable cache is bypassed for this multiple of the time that the failed call took

@@ -23,8 +23,6 @@ from nokv.errors import NoKVError, NotSupported
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["AnswerTooLarge", "EngineBackend", "Entry", "now_ms"]
-
 FIRST_PAGE_ROWS = 32
 PAGE_ROWS_MAX = 8192
 PAGE_BYTES = 2 << 20

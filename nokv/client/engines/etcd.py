@@ -22,8 +22,6 @@ from nokv.errors import Conflict, NotAllowed, NotFound, NotSupported, Preconditi
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.tls import Tls, load_tls
 
-__all__ = ["EtcdBackend"]
-
 LEASES_MAX = 100_000
 """Maximum number of cached leases. At this bound the client clears its cache and asks etcd again."""
 REVISION_MAX = (1 << 63) - 1

@@ -30,8 +30,6 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import is_oversize
 
-__all__ = ["Members"]
-
 ANSWER_BYTES_MAX = 64 << 20
 ATTEMPT_TIMEOUT_S = 1.0
 """If there are several members, a connection or a read moves on to the next after this time. It doubles each time."""

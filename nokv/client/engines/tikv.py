@@ -29,8 +29,6 @@ from nokv.client.txn.finishing import Finishing
 from nokv.errors import Closed, Conflict, Unavailable, UsageError
 from nokv.rpc.tls import Tls
 
-__all__ = ["TikvBackend"]
-
 KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 4_000_000
 """The package accepts no answer above 4 MiB, so a larger value could be written but never read."""

@@ -10,8 +10,6 @@ from nokv.client.routing.routes import Route
 from nokv.errors import Conflict, Indeterminate, KeyLocked, NoKVError
 from nokv.pb import kv_pb2
 
-__all__ = ["Again", "Doubt", "Overtaking", "Round", "error_of", "results_of", "unanswered"]
-
 GROUPS_UNDER_WAY_MAX = 16
 """Maximum number of concurrent requests of one call. Each carries a group of commands for one region."""
 

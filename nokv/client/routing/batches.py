@@ -22,8 +22,6 @@ from nokv.client.routing.throttle import is_exempt
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import NoKVError, Overloaded
 
-__all__ = ["NOT_SENT", "Batcher"]
-
 WAIT_S = 0.01
 """A batch holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
 WAIT_S_MAX = 0.5

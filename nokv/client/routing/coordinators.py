@@ -31,8 +31,6 @@ from nokv.rpc.region_wire import peer_from_pb, region_from_pb
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = ["FOR_IDS", "FOR_WATCH", "REFRESH_S", "Coordinators"]
-
 HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
 REFRESH_S = 5.0
 """The interval at which a client asks for the coordinators, if the cluster has several or uses TLS."""

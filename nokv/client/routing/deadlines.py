@@ -11,8 +11,6 @@ from nokv.api.units import seconds
 from nokv.client.routing.retry import Backoff
 from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Overloaded, Unavailable, UsageError
 
-__all__ = ["Deadlines"]
-
 RETRY_S_MIN = 0.1
 """A retry begins only if this much time is left, because a write that gets no answer raises Indeterminate.
 

@@ -12,8 +12,6 @@ from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
 from nokv.errors import Busy
 from nokv.rpc.region import PeerRole
 
-__all__ = ["FollowerReads", "Replica"]
-
 Replica = tuple[int, str]
 """A replica to ask: (store id, address)."""
 

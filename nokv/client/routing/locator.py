@@ -12,8 +12,6 @@ from nokv.client.routing.retry import Backoff
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.errors import Corruption, DeadlineExceeded, NotTrusted, Unavailable
 
-__all__ = ["Locator"]
-
 GROUP_BYTES_MAX = 1 << 20
 GROUP_COMMANDS_MAX = 4096
 LOOKUP_BYTES = KEY_BYTES_LIMIT + 1

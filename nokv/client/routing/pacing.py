@@ -16,8 +16,6 @@ from nokv.client.routing.throttle import STALLED_S, Throttle
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import Overloaded
 
-__all__ = ["Pacing"]
-
 SIZE = 0
 """A transaction counts as an empty request, so the smallest window holds eight. Fewer would not share messages."""
 USUAL_S = 0.25

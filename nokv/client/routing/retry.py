@@ -12,8 +12,6 @@ from enum import Enum, auto
 from nokv.errors import Indeterminate, NoKVError, NotSupported
 from nokv.rpc.errors import RegionErrorKind, error_of_kind
 
-__all__ = ["Action", "Backoff", "Verdict", "judge"]
-
 
 class Action(Enum):
     FAIL = auto()  # raise the error to the caller

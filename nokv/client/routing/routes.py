@@ -11,8 +11,6 @@ from itertools import chain, pairwise
 from nokv._ext.cluster.routing import SortedRoutes
 from nokv.rpc.region import Peer, PeerRole, Region
 
-__all__ = ["Route", "RouteCache", "known_parts"]
-
 ROUTES_MAX = 65_536
 
 

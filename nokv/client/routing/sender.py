@@ -61,8 +61,6 @@ from nokv.errors import (
 from nokv.pb import kv_pb2
 from nokv.rpc.region_wire import peer_from_pb, region_from_pb
 
-__all__ = ["ANSWER_BYTES", "SILENCE_S", "LockResolver", "Sender"]
-
 SILENCE_S = 1.0
 """A read is sent to another peer after its stream has been silent for this long."""
 ANSWER_BYTES = 2 << 20

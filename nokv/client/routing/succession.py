@@ -21,8 +21,6 @@ from nokv.pb import kv_pb2
 from nokv.rpc.region import Peer
 from nokv.rpc.region_wire import peer_from_pb
 
-__all__ = ["READ_DOUBT_S", "WRITE_DOUBT_S", "Succession"]
-
 WRITE_DOUBT_S = 2.0
 """The silence after which a write asks the other voters. With default options, they have elected a leader by then."""
 READ_DOUBT_S = 0.25

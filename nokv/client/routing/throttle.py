@@ -18,8 +18,6 @@ from typing import NamedTuple
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import DeadlineExceeded, Overloaded
 
-__all__ = ["BEHIND_MS", "STALLED_S", "Throttle", "is_exempt", "overloaded"]
-
 BEHIND_MS = 100
 """A store gets a throttle when a write has waited there for this long."""
 STALLED_S = 0.25

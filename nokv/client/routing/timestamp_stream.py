@@ -13,8 +13,6 @@ from nokv.pb import coordinator_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.methods import method
 
-__all__ = ["TimestampStream"]
-
 IDLE_S = 1.0
 """A stream takes no request after this long without an answer, and soon ends. An idle client thus keeps none open."""
 

@@ -14,8 +14,6 @@ from nokv.cluster.mvcc.addition import NUMBER_BYTES_MAX
 from nokv.cluster.mvcc.requests import Add
 from nokv.cluster.mvcc.steps import Answer, Outcome
 
-__all__ = ["Adder"]
-
 _ADDEND_MAX = 10 ** (NUMBER_BYTES_MAX - 1)
 _ADDED = (Outcome.DONE, Outcome.COMMITTED)
 

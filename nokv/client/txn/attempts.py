@@ -27,8 +27,6 @@ from nokv.cluster.keyspace import family_around
 from nokv.env.waiting import Turn, WaitingQueue
 from nokv.errors import Closed, Conflict
 
-__all__ = ["Attempts"]
-
 
 class Attempts:
     """Begins the transactions of one call of `run`, and decides when each may begin.

@@ -18,8 +18,6 @@ from nokv.client.txn.reads import Reader, scan_flags
 from nokv.client.txn.waves import TimeLimit, waves_of
 from nokv.errors import Conflict
 
-__all__ = ["ReadCheck"]
-
 SCANS_TOGETHER_MAX = 8
 """Maximum number of scans in one request. A store accepts no more."""
 SHORT_SCAN_MAX = 512

@@ -24,8 +24,6 @@ from nokv.cluster.keyspace import KeyRange
 from nokv.cluster.mvcc.claims import ANSWER_S, PASSING_RANKS, ClaimKind, ClaimMessage, encode_claim
 from nokv.errors import Claimed, Indeterminate, NoKVError, Unavailable, UsageError
 
-__all__ = ["ClusterClaim", "wait_for_claims"]
-
 RANGES_MAX, BYTES_MAX = 1024, 128 << 10
 """A larger set of keys is made coarser."""
 FRESH_S = 0.25

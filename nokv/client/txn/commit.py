@@ -56,8 +56,6 @@ from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartb
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
 from nokv.errors import Claimed, Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 
-__all__ = ["Committer"]
-
 TTL_MS = 3_000
 """A client that sends no heartbeat for this long counts as dead."""
 SLOW_FACTOR = 6

@@ -4,8 +4,6 @@ from dataclasses import dataclass
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT
 
-__all__ = ["ExpiresAt", "ExpiresAtAge", "Expiry"]
-
 
 @dataclass(slots=True)
 class ExpiresAt:

@@ -40,8 +40,6 @@ from nokv.errors import (
     UsageError,
 )
 
-__all__ = ["ChangeFeed"]
-
 READY_BYTES_MAX = 8 << 20
 """The feed stops fetching at this size of unread changes, until all of them have been read."""
 PAGES_BYTES = 2 << 20

@@ -6,8 +6,6 @@ from typing import Any
 
 from nokv.errors import InvariantError, NoKVError
 
-__all__ = ["Finishing"]
-
 
 class Finishing:
     """Runs background tasks. The client waits for them before it closes."""

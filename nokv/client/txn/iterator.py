@@ -11,8 +11,6 @@ from nokv.client.txn.readpoint import ReadPoint
 from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Closed, UsageError
 
-__all__ = ["AsyncClusterIterator"]
-
 FIRST_ROWS = 16
 """The number of pairs that an iterator reads ahead after a seek or a change of direction."""
 GROWTH = 4

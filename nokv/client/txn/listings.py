@@ -16,8 +16,6 @@ from nokv.cluster.mvcc.changes import SCAN_CHANGES, ChangePage, decode_page
 from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable
 from nokv.pb import admin_pb2
 
-__all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
-
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
 

@@ -9,8 +9,6 @@ from nokv.client.routing.sender import Sender
 from nokv.cluster.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 from nokv.errors import Corruption
 
-__all__ = ["lock_owners", "scan_locks"]
-
 TS_BYTES = 8  # of a timestamp, big-endian
 _NOT_A_PAGE = "a scan of locks was answered with something else"
 LOCKS_PER_PAGE = 10_000

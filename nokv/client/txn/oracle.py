@@ -21,8 +21,6 @@ from nokv.client.routing.sender import Sender
 from nokv.cluster.keyspace import KeyRange
 from nokv.errors import Closed, DeadlineExceeded, NoKVError, NotTrusted, Unavailable
 
-__all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
-
 AHEAD = 1024
 """The number of timestamps that each request skips.
 

@@ -17,8 +17,6 @@ from operator import attrgetter
 from nokv.cluster.keyspace import AREA_END, AREA_START, KeyRange, disjoint, intersection
 from nokv.cluster.mvcc.changes import ChangePage, RawChange
 
-__all__ = ["CHANGE_BYTES", "ChangeOrder"]
-
 CHANGE_BYTES = 200  # the memory of a change beside its key and value
 COMMIT_BYTES_MAX = 8 << 20
 """A commit whose changes take more memory than this is released in parts."""

@@ -16,8 +16,6 @@ from nokv.client.backend import Backend, Pair
 from nokv.client.txn.pages import PAUSE, Pages, Query
 from nokv.client.txn.readpoint import ReadPoint
 
-__all__ = ["OverlaidPages"]
-
 HIDDEN_ROWS_MIN = 8
 """A scan that has passed this many stored rows in succession lets later scans jump over them."""
 JUMP_ROWS_MIN = 32

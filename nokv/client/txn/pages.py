@@ -24,8 +24,6 @@ from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import FixedRead, ReadPoint
 from nokv.cluster.keyspace import RESERVED, Keyspace
 
-__all__ = ["PAUSE", "REQUEST_ROWS_MAX", "Pages", "Query", "Sizing", "sizing_for", "unwrapped"]
-
 PAUSE: Any = object()
 """In the place of a stored pair: the reader must fetch the next page from the cluster before it continues."""
 REQUEST_ROWS_MAX = 4096

@@ -17,8 +17,6 @@ from nokv.cluster.mvcc.requests import LockRanges, Resolve
 from nokv.cluster.mvcc.steps import Outcome
 from nokv.errors import NoKVError, UsageError
 
-__all__ = ["RangeLocks", "in_each_region"]
-
 RegionAction = Callable[[Route, list[KeyRange]], Awaitable[None]]
 
 

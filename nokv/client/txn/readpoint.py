@@ -15,8 +15,6 @@ from nokv.client.backend import Backend
 from nokv.client.hold import Hold
 from nokv.errors import NoKVError, Unavailable
 
-__all__ = ["FixedRead", "ReadPoint", "fix_read_points"]
-
 LATE_S = 0.05
 """A request that ends this long after its deadline has been kept waiting by the program."""
 

@@ -24,8 +24,6 @@ from nokv.cluster.keyspace import AREA_END, AREA_START, in_area
 from nokv.cluster.timestamps import NONE_EXPIRES
 from nokv.errors import AmbiguousTimestamp, Corruption
 
-__all__ = ["Reader", "Tail", "scan_flags"]
-
 SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16
 """The flag bits of a scan command, as docs/internals/formats/command.md defines them."""
 

@@ -8,8 +8,6 @@ from nokv.client.backend import Pair
 from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages
 
-__all__ = ["AsyncClusterScan", "selected"]
-
 
 def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any]:
     """Reduce the pairs to their keys or values, and pass PAUSE on."""

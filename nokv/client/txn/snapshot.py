@@ -21,8 +21,6 @@ from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
-__all__ = ["AsyncClusterSnapshot", "AsyncReads"]
-
 READ_AT_ONCE = 32_768
 """A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
 

@@ -50,8 +50,6 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.pb import kv_pb2
 
-__all__ = ["Steps", "commit_ts_of", "forgotten"]
-
 LOCK_GRACE_S = 0.02
 """Most locks are released within this time, so a lock's transaction is looked up only after it."""
 CONTENDED_S = 5.0

@@ -50,8 +50,6 @@ from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
-__all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
-
 RESTARTS_MAX = 2
 """Maximum number of restarts of a commit after conflicts that do not show the transaction's reads to be outdated."""
 REREAD_KEYS_MAX, REREAD_BYTES_MAX = 16, 16 << 10

@@ -25,8 +25,6 @@ from nokv.cluster.mvcc.requests import PutIfVersion
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
 
-__all__ = ["Version", "get_versioned", "version_tokens_of", "write_expecting"]
-
 VERSION_BYTES = 8
 """A scan for versions returns each value behind its version, a big-endian number of this size."""
 

@@ -11,8 +11,6 @@ from itertools import count, repeat
 from nokv.client.arguments import Write
 from nokv.client.routing.deadlines import Deadlines
 
-__all__ = ["STEP_KEYS_MAX", "TimeLimit", "waves_of"]
-
 STEP_KEYS_MAX = 1024
 """Maximum number of keys in one step of a wave. A store carries out a step without a pause, in 10 to 50 ms."""
 WAVE_KEYS_MAX = 16_384

@@ -39,8 +39,6 @@ from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
 from nokv.rpc.region import Region, Store
 from nokv.rpc.region_wire import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
 
-__all__ = ["CoordinatorCalls", "CoordinatorClient", "RoutedView"]
-
 _FRESHNESS = {
     Freshness.BEST_EFFORT: pb.FRESHNESS_BEST_EFFORT,
     Freshness.BOUNDED: pb.FRESHNESS_BOUNDED,

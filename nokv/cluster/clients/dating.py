@@ -15,8 +15,6 @@ from typing import Any
 from nokv.pb import coordinator_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["DatingStream"]
-
 WRITE_TIMESTAMPS = 1024
 """A store reserves this many timestamps at a time, and its writes commit just above the middle one.
 

@@ -10,8 +10,6 @@ from nokv.cluster.coordinator.follower import CatchUp
 from nokv.errors import Busy
 from nokv.pb import coordinator_pb2 as pb
 
-__all__ = ["LearnedCoordinators", "follows_same_log"]
-
 log = logging.getLogger("nokv.raftstore")
 
 LEARNED_MAX = 16

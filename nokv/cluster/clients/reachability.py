@@ -11,8 +11,6 @@ from nokv.errors import NoKVError
 from nokv.pb import coordinator_pb2 as pb
 from nokv.rpc.callers import Dispatcher, unary
 
-__all__ = ["CoordinatorReachability"]
-
 CHECK_TIMEOUT_S = 1.0
 
 

@@ -9,8 +9,6 @@ from nokv.rpc.callers import Dispatcher, unary
 from nokv.rpc.region import Peer, PeerRole, Region
 from nokv.rpc.region_wire import peer_to_pb, region_from_pb, region_to_pb
 
-__all__ = ["Progress", "RegionDigest", "RegionStatus", "StoreCalls"]
-
 
 @dataclass(slots=True, frozen=True)
 class Progress:

@@ -23,8 +23,6 @@ from nokv.errors import (
     NotLeader,
 )
 
-__all__ = ["Campaign", "NotLeaseHolder"]
-
 log = logging.getLogger("nokv.coordinator")
 
 

@@ -22,8 +22,6 @@ from nokv.rpc.methods import method
 from nokv.rpc.region import StoreState
 from nokv.rpc.transport import Channels
 
-__all__ = ["Discovery"]
-
 log = logging.getLogger("nokv.coordinator")
 
 PAUSE_S = 1.0

@@ -9,8 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_low
 
-__all__ = ["Disk", "DiskSpeed"]
-
 WORKING_BYTES = 256 << 20
 """The working room of a store. On a disk of less than four times this size, it is a quarter of the disk."""
 DATA_PER_RESERVED_BYTE = 8

@@ -19,8 +19,6 @@ from dataclasses import dataclass
 
 from nokv.cluster.control import Reach
 
-__all__ = ["CHECK_NS", "Contact", "Fitness"]
-
 CHECK_NS = 250_000_000
 """The interval at which the owner calls `check`."""
 STALL_NS = 750_000_000

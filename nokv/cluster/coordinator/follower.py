@@ -22,8 +22,6 @@ from nokv.errors import (
     Unavailable,
 )
 
-__all__ = ["CatchUp", "Freshness", "LogFollower"]
-
 ROOT_SILENCE_NS = 2_000_000_000
 """The meta-root counts as unreachable after this long without an update. The tail sends two a second."""
 

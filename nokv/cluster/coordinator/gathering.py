@@ -9,8 +9,6 @@ from collections.abc import Collection, Mapping
 
 from nokv.cluster.coordinator.loads import Handover, Led, handover, voter_on
 
-__all__ = ["Saturation", "gather_steps"]
-
 SATURATED_PERCENT = 80
 SATURATED_NS = 5_000_000_000
 """A store is saturated when its event loop has been busy for SATURATED_PERCENT of this time (env/processor.py)."""

@@ -19,8 +19,6 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.timestamps import physical_ms
 from nokv.env.ports import Clock
 
-__all__ = ["HoldKeeper", "HoldsReport"]
-
 
 @dataclass(slots=True)
 class HoldsReport:

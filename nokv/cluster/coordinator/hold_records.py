@@ -11,8 +11,6 @@ from enum import StrEnum
 from nokv.cluster.coordinator.safepoint import BUCKET_BITS, HOLD_MS_MAX, READ_HOLD_MS_MAX, WATCH_BUCKETS
 from nokv.cluster.timestamps import compose
 
-__all__ = ["Held", "HoldKind", "HoldRecords"]
-
 RECORDS_MAX = 8192
 """Maximum number of records of each kind. Further holds are not recorded until some have ended."""
 RENEWED_NS = 12_000_000_000

@@ -4,8 +4,6 @@ Pure. No id is handed out twice. A new lease holder starts at the fence, so the 
 and ids have gaps.
 """
 
-__all__ = ["ID_COUNT_MAX", "IdAllocator"]
-
 ID_COUNT_MAX = 1 << 16
 """Maximum number of ids in one request."""
 

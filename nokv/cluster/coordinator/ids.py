@@ -14,8 +14,6 @@ from nokv.errors import (
     UsageError,
 )
 
-__all__ = ["IdSource"]
-
 
 class IdSource:
     """The ids of one coordinator. It hands out none below `id_start`."""

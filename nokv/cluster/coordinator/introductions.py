@@ -15,8 +15,6 @@ from nokv.rpc.callers import Dial
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
 
-__all__ = ["introduce_forever"]
-
 log = logging.getLogger("nokv.coordinator")
 
 SILENCE_NS = 2_000_000_000

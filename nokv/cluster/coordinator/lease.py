@@ -45,8 +45,6 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.cluster.metaroot.state import Lease, RootState, SealedEra
 
-__all__ = ["LeaseCompetitor", "LeaseStep", "LeaseTerms", "LeaseView", "StepKind"]
-
 # The shares of the lease's duration for which its holder serves and a competitor waits. The gap allows for clock drift.
 SERVE_PERCENT = 80
 TAKEOVER_PERCENT = 95

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from nokv.cluster.coordinator.moves import TRANSFER_LEADER, ReplicaStep
 from nokv.rpc.region import Peer, PeerRole, Region
 
-__all__ = ["Handover", "Led", "handover", "load_steps", "voter_on"]
-
 GAP_MIN = 500
 """Minimum difference between two stores, in operations per second, for a leader to move."""
 

@@ -11,17 +11,6 @@ from dataclasses import dataclass
 
 from nokv.rpc.region import Peer, PeerRole, Region
 
-__all__ = [
-    "ADD_LEARNER",
-    "PROMOTE",
-    "REMOVE_PEER",
-    "SWAP_VOTERS",
-    "TRANSFER_LEADER",
-    "WAIT",
-    "ReplicaStep",
-    "next_step",
-]
-
 TRANSFER_LEADER = "transfer-leader"
 ADD_LEARNER = "add-learner"
 PROMOTE = "promote"

@@ -69,8 +69,6 @@ from nokv.errors import (
 )
 from nokv.rpc.cluster import ClusterId
 
-__all__ = ["CoordinatorNode", "CoordinatorStats", "Degraded"]
-
 log = logging.getLogger("nokv.coordinator")
 
 IDLE_NS_MIN = 10_000_000

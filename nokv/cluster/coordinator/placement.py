@@ -14,20 +14,6 @@ from itertools import product
 from nokv.cluster.coordinator.disks import Disk
 from nokv.rpc.region import Region, RegionEpoch
 
-__all__ = [
-    "Candidate",
-    "Move",
-    "balancing_move",
-    "best_target",
-    "following_move",
-    "gathering_move",
-    "host_of",
-    "may_replace",
-    "needed_move",
-    "obstacle_to",
-    "spreading_move",
-]
-
 
 @dataclass(slots=True)
 class Candidate:

@@ -11,8 +11,6 @@ from nokv.api.arguments import successor
 from nokv.cluster.control import RangeHistory
 from nokv.cluster.keyspace import KeyRange
 
-__all__ = ["Holds", "Positions"]
-
 RANGES_MAX = 128
 """Maximum number of ranges. Beyond it, the most similar neighbours are joined, with the keys between them."""
 BOUND_BYTES_MAX = 128

@@ -25,8 +25,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import Region
 
-__all__ = ["EventPublisher", "Published"]
-
 PUBLISHABLE = frozenset(kind for kind in EventKind if kind < EventKind.LEASE_GRANTED) - {EventKind.ALLOCATOR_FENCED}
 """The events about stores and regions, which others may publish. Fences are for the lease holder alone."""
 

@@ -18,8 +18,6 @@ from nokv.cluster.coordinator.placement import Candidate, Move, may_replace
 from nokv.cluster.coordinator.view import ClusterView
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["BusyRegion", "Relief", "Relocation", "plan_relief"]
-
 WORK_MIN = 100
 """A store with fewer operations per second is saturated by something that no move would take from it."""
 GAIN_MIN = 0.2

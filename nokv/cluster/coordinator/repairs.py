@@ -11,16 +11,6 @@ from enum import Enum, auto
 from nokv.cluster.coordinator.placement import Candidate
 from nokv.rpc.region import Region
 
-__all__ = [
-    "USUAL_REPLICAS",
-    "Basis",
-    "RepairRequest",
-    "ReplicaCount",
-    "empty_stores",
-    "voter_counts",
-    "wanted_replicas",
-]
-
 USUAL_REPLICAS = 3
 
 

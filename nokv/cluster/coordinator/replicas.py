@@ -36,8 +36,6 @@ from nokv.cluster.coordinator.requests import Requests
 from nokv.cluster.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.rpc.region import SMALL_REGION_BYTES, Boundary, Region, RegionEpoch, StoreState
 
-__all__ = ["PlannedStep", "ReplicaPlanner"]
-
 REGION_BYTES = 1 << 20
 """The weight of a region without data, so that empty regions are spread over the stores as well."""
 SLACK = 0.03

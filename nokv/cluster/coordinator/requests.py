@@ -11,8 +11,6 @@ from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.errors import Busy, UsageError
 from nokv.rpc.region import Region
 
-__all__ = ["REQUEST_NS", "Requests"]
-
 REQUEST_NS = 30_000_000_000
 """A request expires after this time, unless its owner sends it again."""
 OWNERS_MAX = 1024

@@ -13,8 +13,6 @@ from nokv.errors import (
 )
 from nokv.rpc.region import StoreState
 
-__all__ = ["StoreIdentity", "StoreRoster"]
-
 log = logging.getLogger("nokv.coordinator")
 
 STORE_SILENCE_NS = STORE_SILENT_MS * 1_000_000

@@ -21,16 +21,6 @@ from nokv.cluster.keyspace import KeyRange
 from nokv.cluster.metaroot.events import HoldTimes
 from nokv.cluster.timestamps import LOGICAL_BITS, compose, physical_ms
 
-__all__ = [
-    "BUCKET_BITS",
-    "HOLD_MS_MAX",
-    "READ_HOLD_MS_MAX",
-    "WATCH_BUCKETS",
-    "WATCH_RETENTION_S",
-    "WATCH_RETENTION_S_MAX",
-    "SafePoint",
-]
-
 HOLD_MS_MAX = 600_000
 """Maximum duration of a hold without a renewal. A client that names no duration gets this one."""
 READ_HOLD_MS_MAX = 15_000

@@ -35,8 +35,6 @@ from nokv.rpc.transport import Channels, bind
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
 
-__all__ = ["CoordinatorConfig", "CoordinatorServer"]
-
 INNER_ROOT_ID = 1
 """The node id of the single meta-root that runs inside a coordinator with a `workdir`."""
 CHECK_LOG_S = 2.0

@@ -63,8 +63,6 @@ from nokv.rpc.roles import Role
 from nokv.rpc.service import reports_errors, stats_to_pb
 from nokv.rpc.transport import Channels
 
-__all__ = ["CoordinatorService"]
-
 SCAN_ROUTES_MAX = 10_000
 """Maximum number of routes in one answer. The caller continues after the last one."""
 WINDOW_WAIT_S = 2.0

@@ -3,8 +3,6 @@
 import asyncio
 from collections.abc import Awaitable
 
-__all__ = ["Signal"]
-
 
 class Signal:
     """Like `asyncio.Event`, but `notify` wakes only the present waiters, so that no task has to clear it."""

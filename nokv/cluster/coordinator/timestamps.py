@@ -25,8 +25,6 @@ from nokv.errors import (
 )
 from nokv.rpc.cluster import founded_ms
 
-__all__ = ["TimestampOracle"]
-
 OUTAGE_NS = 1_500_000_000
 """Stores take a timestamp with each heartbeat, so a longer pause means that they may have written without one."""
 HEAD_START_NS = 350_000_000

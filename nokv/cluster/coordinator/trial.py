@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 from nokv.cluster.control import StoreReport
 
-__all__ = ["SpreadTrial"]
-
 LOSS_MAX = 0.1
 """Spreading is kept if the rate has fallen by no more than this fraction."""
 PAUSE_NS, PAUSE_NS_MAX = 600_000_000_000, 3_600_000_000_000

@@ -14,8 +14,6 @@ once would move the cluster's time ahead and expire values early. It never waits
 
 from nokv.cluster.timestamps import LOGICAL_BITS, compose, physical_ms
 
-__all__ = ["TSO_COUNT_MAX", "TsoAllocator"]
-
 TSO_COUNT_MAX = 1 << LOGICAL_BITS
 FOLLOW_WALL_MS_MAX = 1_000
 """Maximum jump of the timestamps towards a wall clock that is ahead, each time a fence is considered."""

@@ -33,17 +33,6 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.state import RootState
 from nokv.rpc.region import Peer, Region, RegionEpoch, Store, StoreState
 
-__all__ = [
-    "DISCONNECTED_AFTER_NS",
-    "ClusterView",
-    "Liveness",
-    "RegionLoad",
-    "RegionReport",
-    "RegionSize",
-    "Route",
-    "StoreReportView",
-]
-
 # A store without heartbeats for these times is shown as disconnected, and then as down.
 DISCONNECTED_AFTER_NS = 20_000_000_000
 DOWN_AFTER_NS = 300_000_000_000

@@ -27,27 +27,6 @@ from nokv.pb import coordinator_pb2
 from nokv.rpc.region import Store
 from nokv.rpc.region_wire import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
 
-__all__ = [
-    "PROBLEM_CHARS_MAX",
-    "contact_from_pb",
-    "is_from_old_store",
-    "operation_from_pb",
-    "operation_to_pb",
-    "range_safe_points_from_pb",
-    "range_safe_points_to_pb",
-    "reach_from_pb",
-    "reach_to_pb",
-    "report_from_pb",
-    "report_to_pb",
-    "route_from_pb",
-    "route_to_pb",
-    "store_view_to_pb",
-    "transition_from_pb",
-    "transition_to_pb",
-    "under_way_to_pb",
-    "watched_from_pb",
-]
-
 # Longer lists and texts than these are cut off.
 OUTCOMES_MAX = 1_024
 OUTCOME_CHARS_MAX = 256

@@ -13,8 +13,6 @@ watcher would, so no lease is granted while there is one.
 from collections.abc import Callable
 from dataclasses import dataclass
 
-__all__ = ["LONG_LEASE_WAIT_NS", "WRITE_LEASE_MS", "WRITE_LEASE_WAIT_NS", "Lessee", "WriteLeases"]
-
 WRITE_LEASE_MS = 20
 """The shortest lease, counted from the store's request. A store may ask for a longer one."""
 LONG_LEASE_MS_MAX = 1_200

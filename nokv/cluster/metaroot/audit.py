@@ -29,8 +29,6 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.state import RootState, fold
 from nokv.errors import InvariantError
 
-__all__ = ["GUARANTEES", "Audit", "Verification", "audit", "verify"]
-
 GUARANTEES = {
     "primacy": "one era is open at a time",
     "inheritance": "each era starts at or above what was handed out before it, and no fence goes back",

@@ -9,18 +9,6 @@ from nokv.cluster.metaroot.ranges import RangeIndex
 from nokv.errors import UsageError
 from nokv.rpc.region import Peer, Region, Store
 
-__all__ = [
-    "FINISHED_MAX",
-    "FinishedTransition",
-    "PendingPeerChange",
-    "PendingRangeChange",
-    "RegionCatalog",
-    "Transition",
-    "source_of_merge",
-    "transitions",
-    "union",
-]
-
 FINISHED_MAX = 1024
 """Maximum number of finished changes in the state. The oldest is dropped first, but remains in the log."""
 

@@ -15,8 +15,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import replace_file
 from nokv.errors import Corruption
 
-__all__ = ["CheckpointFiles", "FoundCheckpoint"]
-
 KEEP = 2
 _NAME = re.compile(r"(checkpoint|installed)-(?P<index>\d{20})\.ckpt")  # The Raft index is padded with zeros.
 

@@ -20,17 +20,6 @@ from nokv.engine.wal import LogPosition, ReadOnlyWal
 from nokv.env.ports import Files
 from nokv.errors import Corruption, Locked, ModeError, NotFound, PreconditionFailed
 
-__all__ = [
-    "INITIAL_INDEX",
-    "INITIAL_TERM",
-    "ROOT_GROUP_ID",
-    "StoppedRoot",
-    "advance",
-    "membership_at_end",
-    "read_stopped",
-    "restore",
-]
-
 ROOT_GROUP_ID = 1
 INITIAL_INDEX = 1
 INITIAL_TERM = 1

@@ -16,8 +16,6 @@ A log keeps its old records when the cluster is converted.
 
 from nokv.cluster.metaroot.events import HoldTimes
 
-__all__ = ["decode_holds", "granted_token", "says_drains", "says_lost"]
-
 _LOST_PREFIX = "lost:"
 _DRAINS_SUFFIX = ":drains"
 

@@ -12,8 +12,6 @@ from nokv.cluster.metaroot.state import RootState
 from nokv.cluster.metaroot.wire import Checkpoint, RootBatch, decode_batch
 from nokv.errors import EpochNotMatch, NoKVError, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["AppliedBatch", "RootMachine"]
-
 REFUSALS = (PreconditionFailed, EpochNotMatch, NotFound, UsageError)
 """The errors with which the state rejects a batch. A rejection is deterministic, so every replica reaches it."""
 

@@ -47,8 +47,6 @@ from nokv.pb import root_pb2
 from nokv.rpc.callers import Dial
 from nokv.rpc.cluster import dated_id
 
-__all__ = ["MemberHost", "MemberNode"]
-
 RETRY_S = 0.2
 """The pause between attempts to start, to rejoin, or to propose a change of the members."""
 LEAD_S = 0.5

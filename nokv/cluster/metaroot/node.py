@@ -24,9 +24,6 @@ from nokv.cluster.raft.types import ConfState, Entry, EntryKind, NodeRole, RaftS
 from nokv.env.ports import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, Unavailable
 
-__all__ = ["LocalRoot", "RaftGroup", "RootNode"]
-
-
 PENDING_MAX = 4096
 """Maximum number of waiting appends, and of waiting barriers. Further callers get Busy."""
 

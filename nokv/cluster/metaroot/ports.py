@@ -14,8 +14,6 @@ from nokv.cluster.metaroot.events import RootEvent, RootRecord, RootToken
 from nokv.cluster.metaroot.state import RootState
 from nokv.cluster.metaroot.wire import Assessment
 
-__all__ = ["Appended", "RootLog", "TailUpdate"]
-
 
 @dataclass(slots=True)
 class Appended:

@@ -10,8 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from nokv.rpc.region import Region
 
-__all__ = ["RangeIndex"]
-
 BLOCK_MAX = 1024
 """Maximum number of regions in a block. A fuller block is split in half."""
 

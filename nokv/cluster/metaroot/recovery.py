@@ -48,8 +48,6 @@ from nokv.env.ports import Files
 from nokv.errors import Locked, PreconditionFailed
 from nokv.rpc.region import Region, RegionState, Store
 
-__all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
-
 IDS_AHEAD = 1 << 20
 """How far a recovery raises the fence of the ids."""
 TIMESTAMPS_AHEAD = compose(2_400)

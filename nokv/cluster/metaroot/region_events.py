@@ -35,8 +35,6 @@ from nokv.cluster.metaroot.events import (
 from nokv.errors import EpochNotMatch, NotFound, PreconditionFailed, UsageError
 from nokv.rpc.region import Peer, Region, RegionState, StoreState
 
-__all__ = ["ALREADY", "NEW", "apply_to_regions"]
-
 ALREADY = False
 """The result of applying an event that was already in effect, so that the state did not change."""
 NEW = True

@@ -23,8 +23,6 @@ from itertools import pairwise
 from nokv.cluster.metaroot.events import AllocatorFenced, HoldsAnnounced, LeaseRenewed, RootRecord
 from nokv.errors import NotFound
 
-__all__ = ["RecordLog", "check_chain"]
-
 
 def check_chain(records: Sequence[RootRecord], last_revision: int) -> bool:
     """Return True if `records` lead up to `last_revision` without gaps, taking folded records into account."""

@@ -30,8 +30,6 @@ from nokv.rpc.region_wire import region_to_pb
 from nokv.rpc.roles import Role
 from nokv.rpc.service import reports_errors, stats_to_pb
 
-__all__ = ["RootService", "abort_with"]
-
 Context = grpc.aio.ServicerContext[Any, Any]
 
 READ_EVENTS_MAX = 1000

@@ -77,8 +77,6 @@ from nokv.cluster.metaroot.region_events import ALREADY, NEW, apply_to_regions
 from nokv.errors import EpochNotMatch, InvariantError, MemberRefused, NotFound, PreconditionFailed, UsageError
 from nokv.rpc.region import Region, RegionState, Store, StoreState
 
-__all__ = ["Incarnation", "Lease", "RootState", "SealedEra", "fold"]
-
 FENCE_LIMIT = 1 << 63
 """The largest allowed fence of an allocator."""
 

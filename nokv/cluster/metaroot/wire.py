@@ -48,37 +48,6 @@ from nokv.rpc.region_wire import (
     store_to_pb,
 )
 
-__all__ = [
-    "BATCH_BYTES_MAX",
-    "EVENTS_PER_BATCH_MAX",
-    "FORMAT_VERSION",
-    "Assessment",
-    "Checkpoint",
-    "RootBatch",
-    "StateAssembler",
-    "assessment_from_pb",
-    "assessment_to_pb",
-    "decode_batch",
-    "decode_checkpoint",
-    "encode_batch",
-    "encode_checkpoint",
-    "event_from_pb",
-    "event_to_pb",
-    "events_from_pb",
-    "lease_from_pb",
-    "lease_to_pb",
-    "record_from_pb",
-    "record_to_pb",
-    "report_from_pb",
-    "root_peer_from_pb",
-    "root_peer_to_pb",
-    "state_chunks",
-    "state_from_pb",
-    "state_to_pb",
-    "token_from_pb",
-    "token_to_pb",
-]
-
 FORMAT_VERSION = 4
 """The newest readable version. Data is written in the oldest version that has all of its features."""
 CONTENT_BATCH = 1

@@ -14,8 +14,6 @@ from nokv._ext.cluster.cycle import Group
 from nokv.cluster.raft.rawnode import RawNode
 from nokv.cluster.raft.types import NodeRole
 
-__all__ = ["SLOTS", "ElectionPacer"]
-
 SLOTS = 32
 """Maximum number of open first attempts, and of open repeated attempts."""
 

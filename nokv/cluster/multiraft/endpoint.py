@@ -16,8 +16,6 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import open_channel
 
-__all__ = ["FAILURES", "MESSAGE_BYTES_MAX", "Endpoint", "TransportOptions", "reason_of", "timeout_scale"]
-
 MESSAGE_BYTES_MAX = BATCH_BYTES_MAX + (1 << 20)
 """The message size that the gRPC server must accept."""
 

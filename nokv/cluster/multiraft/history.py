@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from nokv.cluster.raft.config import RaftLogger
 from nokv.cluster.raft.state import MemberState
 
-__all__ = ["LeaderChange", "LeaderHistory", "step_logger"]
-
 logger = logging.getLogger("nokv.raft")
 
 CHANGES_MAX = 1024

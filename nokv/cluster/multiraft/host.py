@@ -70,8 +70,6 @@ from nokv.cluster.raft.types import Activity, Message, MessageType, NodeRole, Re
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.rpc.latencies import COMMITS
 
-__all__ = ["MultiRaftHost", "exit_process", "exit_with_message"]
-
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 REASON_BYTES_MAX = 256
 """The reason for a leader transfer travels in a Raft message, and is cut off at this length."""

@@ -5,8 +5,6 @@ from nokv.cluster.multiraft.wire import CODEC
 from nokv.engine.tools.reports import RecordDetails
 from nokv.errors import Corruption
 
-__all__ = ["describe_record"]
-
 RECORD_NAMES = {
     RECORD_ENTRIES: "raft-entries",
     RECORD_HARD_STATE: "raft-hard-state",

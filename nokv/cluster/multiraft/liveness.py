@@ -26,8 +26,6 @@ from dataclasses import dataclass, field
 
 from nokv.errors import Corruption, UsageError
 
-__all__ = ["PROCESS_GROUP_ID", "StoreHeartbeat", "StoreLiveness", "Verdict", "decode_heartbeat", "encode_heartbeat"]
-
 PROCESS_GROUP_ID = 0
 """The group id of messages between processes. No Raft group may use it."""
 BUCKETS = 64

@@ -13,19 +13,6 @@ from nokv.cluster.raft.errors import LogLost
 from nokv.cluster.raft.types import Entry, Message, RaftSnapshot, ReadState, SoftState
 from nokv.env.ports import Buffer
 
-__all__ = [
-    "SNAPSHOT_CHUNK_BYTES_MAX",
-    "GroupCallbacks",
-    "MessageSink",
-    "Network",
-    "Scheduler",
-    "SnapshotOffer",
-    "SnapshotPayload",
-    "SnapshotReceiver",
-    "SnapshotStaging",
-    "TimerHandle",
-]
-
 SNAPSHOT_CHUNK_BYTES_MAX = 1 << 20
 
 

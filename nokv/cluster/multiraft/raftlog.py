@@ -55,8 +55,6 @@ from nokv.cluster.multiraft.wire import CODEC
 from nokv.cluster.raft.types import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 from nokv.errors import Corruption, InvariantError, UsageError
 
-__all__ = ["GroupLog", "LogPositionLike", "RaftLog", "SaveItem", "WalPort"]
-
 RECORD_TYPES = {RECORD_ENTRIES, RECORD_HARD_STATE, RECORD_MARK, RECORD_REMOVED}
 RETAINER = "raft"
 REWRITE_SHARE = 4

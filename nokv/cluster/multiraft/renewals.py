@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from nokv._ext.cluster.cycle import Group
 from nokv.errors import Corruption
 
-__all__ = ["RENEWAL", "RENEWED", "answer_renewal", "renewals_of", "take_renewed"]
-
 RENEWAL, RENEWED = b"\x04", b"\x05"
 """The first byte of a renewal and of its answer."""
 ITEMS_MAX = 2048

@@ -8,8 +8,6 @@ its log reaches a bound of its own.
 from nokv.cluster.raft.progress import Progress, ProgressState
 from nokv.cluster.raft.state import MemberState
 
-__all__ = ["awaits_member", "needed_index"]
-
 
 def needed_index(state: MemberState, first_index: int, exported_index: int | None = None) -> int | None:
     """Return the highest index up to which the log may be truncated, or None if no member needs any of it.

@@ -9,8 +9,6 @@ from nokv.env.ports import Buffer, Files, WritableFile
 from nokv.env.whole import write_all
 from nokv.errors import Corruption
 
-__all__ = ["IncomingFiles"]
-
 UNCACHED_BYTES = 64 << 10
 """Larger writes bypass the page cache. That saves a copy, and a new replica does not displace the data in use."""
 

@@ -34,8 +34,6 @@ from nokv.errors import Corruption, NoKVError, PreconditionFailed, UsageError
 from nokv.pb import raft_pb2, raft_pb2_grpc
 from nokv.rpc.http2.connection import GIVE_UP_S, Connection
 
-__all__ = ["SnapshotStreams"]
-
 FILE_NAME_BYTES_MAX = 255
 CHUNK_BYTES = 60 << 10
 """A chunk fits into one HTTP/2 frame. Chunks of 1 MiB cost twice as much, because each copy gets fresh pages."""

@@ -23,8 +23,6 @@ from nokv.rpc.http2.channel import Channel
 from nokv.rpc.http2.status import Connectivity, StatusCode
 from nokv.rpc.latencies import PEER_ROUND_TRIPS
 
-__all__ = ["PeerStream"]
-
 log = logging.getLogger("nokv.multiraft")
 
 STEP = "/nokv.v1.RaftTransport/Step"

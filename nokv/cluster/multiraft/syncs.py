@@ -11,8 +11,6 @@ from time import perf_counter
 
 from nokv.rpc.latencies import FSYNCS
 
-__all__ = ["LogSyncs", "Offload"]
-
 Offload = Callable[[Callable[[], float], Callable[[float, BaseException | None], None]], Callable[[], object]]
 """`offload(work, done)` runs `work` on another thread after all earlier work, and then calls `done(result, error)` on
 the loop's thread. It returns a function that blocks until `work` has ended."""

@@ -37,8 +37,6 @@ from nokv.rpc.tls import Tls
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
 
-__all__ = ["RaftTransport"]
-
 CONGESTED_BYTES = 256 << 10
 """When more than this is queued for a process, heartbeats, votes and responses use a separate stream."""
 

@@ -19,8 +19,6 @@ from nokv.cluster.mvcc.view import ReadView, RegionView, versions_of
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import UsageError
 
-__all__ = ["ADDENDS_MAX", "NUMBER_BYTES_MAX", "add"]
-
 ADDENDS_MAX = 1024
 """Maximum number of addends in one step."""
 NUMBER_BYTES_MAX = 64

@@ -6,18 +6,6 @@ from typing import Any, NamedTuple
 from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_results
 from nokv.errors import Corruption, KeyLocked, UsageError
 
-__all__ = [
-    "EXPIRY",
-    "INDEXING",
-    "SCAN_CHANGES",
-    "WITH_EXPIRIES",
-    "WITH_UNDATED",
-    "ChangePage",
-    "RawChange",
-    "decode_page",
-    "encode_page",
-]
-
 SCAN_CHANGES = 32
 """The flag of a scan that asks for changes. Its limit is the timestamp after which they are wanted."""
 

@@ -11,17 +11,6 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.api.types import Range
 from nokv.errors import UsageError
 
-__all__ = [
-    "ANSWER_S",
-    "PASSING_RANKS",
-    "RANGES_MAX",
-    "ClaimKind",
-    "ClaimMessage",
-    "decode_claim",
-    "encode_claim",
-    "is_claim",
-]
-
 RANGES_MAX = 4096
 """Maximum number of ranges in a message."""
 BYTES_MAX = 1 << 20

@@ -27,8 +27,6 @@ from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.view import ReadView, RegionView, versions_of
 from nokv.cluster.timestamps import physical_ms
 
-__all__ = ["present_token", "present_version", "write_counted"]
-
 
 def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
     """Return the version of the key at `ts`, or 0 if it has no value or the value has expired by `now_ms`."""

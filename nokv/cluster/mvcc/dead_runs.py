@@ -22,8 +22,6 @@ from operator import itemgetter
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import keys_put
 
-__all__ = ["DeadRuns", "Death", "Run"]
-
 RUNS_MAX = 4096
 """Maximum number of runs. Beyond it all are forgotten, so a load into a deleted range pays for only so many splits."""
 DEATHS_MAX = 4096

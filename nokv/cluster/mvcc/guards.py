@@ -18,19 +18,6 @@ from nokv.cluster.mvcc.view import FAMILY_DEFAULT, RegionView
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.rpc.region import Region
 
-__all__ = [
-    "Guard",
-    "PrimaryNotFirst",
-    "Refused",
-    "Undecided",
-    "guard_commit",
-    "guard_finish",
-    "guard_prewrite",
-    "guard_primary",
-    "guard_resolve",
-    "guard_whole_commit",
-]
-
 Guard = Callable[[RegionView], None]
 """A check that may refuse a step. It gets the view of the step's own transaction (`RegionView.for_transaction`)."""
 

@@ -9,8 +9,6 @@ from nokv.cluster.mvcc.range_steps import resolve_ranges
 from nokv.cluster.mvcc.steps import Batch, Outcome, check_keys, check_status, commit, scan_locks
 from nokv.cluster.mvcc.view import ReadView, RegionView
 
-__all__ = ["commit_leftover_locks"]
-
 
 def commit_leftover_locks(view: RegionView, batch: Batch) -> None:
     """Add the missing commit records to `batch`. The locks of transactions that are not known to be committed stay."""

@@ -14,26 +14,6 @@ from nokv._ext.cluster.mvcc import encode_key, lock_start_ts, versioned_key
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption
 
-__all__ = [
-    "KIND_DELETE",
-    "KIND_PUT",
-    "SCAN_LOCK_OWNERS",
-    "Lock",
-    "LockedKeys",
-    "blocks_reader",
-    "decode_lock",
-    "decode_outcome",
-    "decode_pending",
-    "encode_lock",
-    "encode_outcome",
-    "encode_pending",
-    "is_lock",
-    "is_outcome",
-    "is_pending",
-    "lock_key",
-    "outcome_key",
-]
-
 SCAN_LOCK_OWNERS = 10
 """The flags of a scan command that asks for the transactions with locks (docs/internals/formats/command.md)."""
 FEW_LOCKS_MAX = 256

@@ -25,8 +25,6 @@ from nokv.cluster.keyspace import (
     intersection,
 )
 
-__all__ = ["PromotedData", "Segment"]
-
 Pair = tuple[bytes, bytes]
 
 

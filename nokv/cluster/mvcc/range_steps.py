@@ -19,8 +19,6 @@ from nokv.cluster.mvcc.steps import Answer, Batch, Mutation, Outcome, scan_locks
 from nokv.cluster.mvcc.view import FAMILY_LOCK, RegionView
 from nokv.errors import KeyNotInRegion, UsageError
 
-__all__ = ["checked_ranges", "lock_ranges", "resolve_ranges"]
-
 
 def checked_ranges(mutations: Sequence[Mutation], region_end: bytes, *, drops: bool) -> list[KeyRange]:
     """Return the ranges that a step names. Raises UsageError or KeyNotInRegion unless the region can lock them."""

@@ -23,8 +23,6 @@ from nokv.cluster.keyspace import PREFIX_BYTES, RESERVED, intersection
 from nokv.cluster.mvcc.locks import KIND_DELETE, Lock, encode_lock
 from nokv.errors import Corruption, NotFound
 
-__all__ = ["Piece", "RangeDeletes", "RangeKind", "RangeRecord", "decode_range", "encode_range", "is_range_record"]
-
 Piece = tuple[bytes, bytes, int]
 """(low, high, floor): keys that share one floor. An empty `high` means no bound, and floor 0 means no tombstone."""
 

@@ -31,36 +31,6 @@ from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import KeyLocked, UsageError
 
-__all__ = [
-    "GROUPED_KINDS",
-    "LOCKS_AT_ONCE",
-    "STEP_RECORDS_BYTES_MAX",
-    "Add",
-    "CheckKeys",
-    "CheckStatus",
-    "CommitAtOnce",
-    "CommitLocks",
-    "Forget",
-    "Heartbeat",
-    "LockRanges",
-    "Prewrite",
-    "PutIfVersion",
-    "Records",
-    "Resolve",
-    "RollBack",
-    "Step",
-    "StepGroup",
-    "StepKind",
-    "WriteStep",
-    "check_step",
-    "decode_answer",
-    "decode_step",
-    "digest_of",
-    "encode_answer",
-    "encode_step",
-    "only_finishes",
-]
-
 LOCKS_AT_ONCE = 1024
 """Maximum number of locks that one RESOLVE finishes."""
 TIMESTAMP_LIMIT = 1 << 63

@@ -16,8 +16,6 @@ from nokv.cluster.mvcc.ranges import Piece
 from nokv.cluster.mvcc.view import FAMILY_WRITE, Pair, RegionView
 from nokv.cluster.timestamps import compose
 
-__all__ = ["Sources"]
-
 VERSIONS_MAX = 128
 """A scan seeks past a key after this many of its rows. The seeks cost about as much as reading them."""
 DEAD_ROWS_MIN = 64

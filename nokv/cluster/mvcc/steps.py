@@ -70,27 +70,6 @@ from nokv.cluster.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, 
 from nokv.cluster.mvcc.view import lock_record, versions_of
 from nokv.cluster.timestamps import physical_ms
 
-__all__ = [
-    "Answer",
-    "Batch",
-    "Mutation",
-    "Outcome",
-    "check_keys",
-    "check_status",
-    "commit",
-    "commit_at_once",
-    "forget",
-    "heartbeat",
-    "lock_of",
-    "locks_of",
-    "pending_outcome",
-    "prewrite",
-    "put_if_version",
-    "resolve",
-    "roll_back",
-    "scan_locks",
-]
-
 Mutation = tuple[bytes, bytes | None]
 """A key and its new value, which is None for a delete."""
 

@@ -17,21 +17,6 @@ from nokv.cluster.mvcc.locks import KIND_DELETE, lock_key
 from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.ranges import RangeDeletes, encode_range
 
-__all__ = [
-    "FAMILY_DEFAULT",
-    "FAMILY_LOCK",
-    "FAMILY_PLAIN",
-    "FAMILY_WRITE",
-    "MVCC_FAMILIES",
-    "FamilyView",
-    "NamedView",
-    "Pair",
-    "ReadView",
-    "RegionView",
-    "lock_record",
-    "versions_of",
-]
-
 FAMILY_PLAIN = "plain"
 FAMILY_LOCK = "lock"
 FAMILY_WRITE = "write"

@@ -5,8 +5,6 @@ from collections.abc import Iterator
 from nokv._ext.cluster.walk import Walk, unmap_pages
 from nokv._ext.read.view import Store
 
-__all__ = ["walks"]
-
 PAGE_BYTES = 4 << 20
 RESIDENT_PAGES_MAX = 8
 """The mapped tables are released after this many pages, so the process does not grow with the directory."""

@@ -28,20 +28,6 @@ from nokv.cluster.raft.quorum import Configuration
 from nokv.cluster.raft.types import NO_NODE, ConfState, EntryKind
 from nokv.errors import Corruption
 
-__all__ = [
-    "Changer",
-    "ConfChange",
-    "ConfChangeKind",
-    "ConfChangeTransition",
-    "ConfChangeV2",
-    "SingleChange",
-    "decode_conf_change",
-    "describe_conf_change",
-    "encode_conf_change",
-    "next_conf_state",
-    "restore",
-]
-
 _VERSION = 1
 _CHANGES_MAX = 1024
 _CONTEXT_MAX_BYTES = 1 << 20

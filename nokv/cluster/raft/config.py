@@ -8,8 +8,6 @@ from typing import Protocol
 from nokv.cluster.raft.types import LOCAL_APPLY_THREAD, NO_LIMIT, NO_NODE
 from nokv.errors import UsageError
 
-__all__ = ["RaftConfig", "RaftLogger", "ReadMode"]
-
 
 class RaftLogger(Protocol):
     """Receives the state machine's log lines. It is called in the middle of a step, so it must not call the node."""

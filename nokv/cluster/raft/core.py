@@ -71,8 +71,6 @@ from nokv.cluster.raft.types import (
     ReadState,
 )
 
-__all__ = ["RaftCore"]
-
 # A module global is faster to look up than a class attribute, and these are compared for every message.
 _HUP = MessageType.HUP
 _BEAT = MessageType.BEAT

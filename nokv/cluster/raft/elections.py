@@ -21,8 +21,6 @@ from nokv.cluster.raft.state import ElectionCause, MemberState
 from nokv.cluster.raft.types import NO_NODE, ROLE_TRANSITIONS, Entry, Message, MessageType, NodeRole
 from nokv.errors import InvariantError
 
-__all__ = ["CAMPAIGN_TRANSFER", "Elections"]
-
 _VOTE = MessageType.VOTE
 _PRE_VOTE = MessageType.PRE_VOTE
 _FOLLOWER = NodeRole.FOLLOWER

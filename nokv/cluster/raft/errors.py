@@ -2,19 +2,6 @@
 
 from nokv.errors import InvariantError, NoKVError, RetryError
 
-__all__ = [
-    "Compacted",
-    "ConfChangeError",
-    "LogLost",
-    "LogUnavailable",
-    "PeerNotFound",
-    "ProposalDropped",
-    "SnapshotTemporarilyUnavailable",
-    "StepLocalMessage",
-    "StepRejected",
-    "StorageError",
-]
-
 
 class ProposalDropped(RetryError):
     """The proposal was not appended to any log, so it is safe to retry.

@@ -19,8 +19,6 @@ from nokv.cluster.raft.config import ReadMode
 from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import NO_LIMIT, NO_NODE, Message
 
-__all__ = ["ReadLease"]
-
 # A heartbeat's context is the 8-byte number of a read round. To ask for a promise, 8 bytes of send time follow.
 _SENT_TIME_OFFSET = 8
 _TIMED_CONTEXT_BYTES = 16

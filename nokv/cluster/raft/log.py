@@ -26,8 +26,6 @@ from nokv.cluster.raft.storage import LogStorage, entry_size_bytes, limit_size
 from nokv.cluster.raft.types import Entry, EntryKind, RaftSnapshot
 from nokv.errors import InvariantError
 
-__all__ = ["RaftLog", "Unstable"]
-
 
 class Unstable:
     """The entries, and at most one snapshot, that are not in storage yet."""

@@ -13,8 +13,6 @@ from nokv.cluster.raft.quorum import Configuration
 from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import ConfState, Entry
 
-__all__ = ["MembershipChanges"]
-
 
 class MembershipChanges:
     """Admits changes into the leader's log, and switches a member to the configuration that results."""

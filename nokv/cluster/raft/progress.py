@@ -20,8 +20,6 @@ from collections import deque
 
 from nokv.errors import InvariantError
 
-__all__ = ["PROGRESS_TRANSITIONS", "Inflights", "Progress", "ProgressMap", "ProgressState"]
-
 
 class ProgressState(enum.IntEnum):
     PROBE = 0

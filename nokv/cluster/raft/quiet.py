@@ -18,8 +18,6 @@ from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import NO_NODE, Activity, Message, MessageType
 from nokv.errors import InvariantError
 
-__all__ = ["QUIET_TRANSITIONS", "Quiescence"]
-
 QUIET_TRANSITIONS: dict[tuple[Activity, Activity], str] = {
     (Activity.AWAKE, Activity.QUIET_LEADER): "idle for a while, and every member that answers has the whole log",
     (Activity.AWAKE, Activity.QUIET_FOLLOWER): "the leader is quiet, and this member has applied the same log",

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 
 from nokv.cluster.raft.types import NO_LIMIT, ConfState
 
-__all__ = ["Configuration", "VoteResult", "joint_committed", "joint_vote", "majority_committed", "majority_vote"]
-
 
 class VoteResult(enum.Enum):
     PENDING = "VotePending"

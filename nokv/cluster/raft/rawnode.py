@@ -57,8 +57,6 @@ from nokv.cluster.raft.types import (
 )
 from nokv.errors import UsageError
 
-__all__ = ["URGENT_TYPES", "RaftStatus", "RawNode"]
-
 URGENT_TYPES = frozenset(
     {MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.READ_INDEX, MessageType.READ_INDEX_RESP}
 )

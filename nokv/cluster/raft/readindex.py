@@ -16,8 +16,6 @@ from nokv.cluster.raft.reads import ReadRounds
 from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import NO_NODE, Message, MessageType, ReadState
 
-__all__ = ["ReadIndex"]
-
 _HEARTBEAT = MessageType.HEARTBEAT
 
 

@@ -11,8 +11,6 @@ from collections.abc import Callable
 
 from nokv.cluster.raft.types import Message
 
-__all__ = ["ReadRounds"]
-
 
 class _Round:
     """One broadcast of heartbeats, the members that have answered it, and each waiting read with its read index."""

@@ -33,8 +33,6 @@ from nokv.cluster.raft.thrift import Thrift
 from nokv.cluster.raft.types import NO_NODE, Entry, EntryKind, Message, MessageType
 from nokv.errors import InvariantError
 
-__all__ = ["Replication"]
-
 _APP = MessageType.APP
 _APP_RESP = MessageType.APP_RESP
 _NORMAL = EntryKind.NORMAL

@@ -11,8 +11,6 @@ from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import ConfState, Message, MessageType, NodeRole, RaftSnapshot
 from nokv.errors import InvariantError
 
-__all__ = ["Snapshots"]
-
 
 class Snapshots:
     """The leader's and the follower's side of replacing a log with a snapshot."""

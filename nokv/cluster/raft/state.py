@@ -13,8 +13,6 @@ from nokv.cluster.raft.storage import LogStorage
 from nokv.cluster.raft.types import NO_NODE, Activity, HardState, Message, MessageType, NodeRole, ReadState
 from nokv.errors import InvariantError
 
-__all__ = ["ElectionCause", "MemberState"]
-
 # A module global is faster to look up than a class attribute, and these are compared for every message.
 _APP_RESP = MessageType.APP_RESP
 _VOTE_ANSWERS = frozenset({MessageType.VOTE_RESP, MessageType.PRE_VOTE_RESP})

@@ -8,8 +8,6 @@ from typing import Protocol
 
 from nokv.cluster.raft.types import ConfState, Entry, HardState, RaftSnapshot
 
-__all__ = ["LogStorage", "entry_size_bytes", "limit_size"]
-
 _OVERHEAD_BYTES_MAX = 32
 """`entry_size_bytes` adds at most this much to the length of an entry's data."""
 

@@ -16,8 +16,6 @@ from nokv.cluster.raft.progress import ProgressState
 from nokv.cluster.raft.state import MemberState
 from nokv.cluster.raft.types import NodeRole
 
-__all__ = ["Thrift"]
-
 _REPLICATE = ProgressState.REPLICATE
 
 HELD_BYTES_MAX = 128 << 10

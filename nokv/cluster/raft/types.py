@@ -7,28 +7,6 @@ them as read-only once they have been passed on. Enum values are stored and sent
 import enum
 from dataclasses import dataclass, field
 
-__all__ = [
-    "LOCAL_APPEND_THREAD",
-    "LOCAL_APPLY_THREAD",
-    "NO_LIMIT",
-    "NO_NODE",
-    "ROLE_TRANSITIONS",
-    "TERM_JUMP",
-    "Activity",
-    "ConfState",
-    "Entry",
-    "EntryKind",
-    "HardState",
-    "Message",
-    "MessageType",
-    "NodeRole",
-    "RaftSnapshot",
-    "ReadState",
-    "Ready",
-    "SnapshotMetadata",
-    "SoftState",
-]
-
 NO_NODE = 0
 """The node id that stands for no leader or no vote."""
 NO_LIMIT = (1 << 63) - 1

@@ -18,8 +18,6 @@ from nokv.cluster.metaroot.events import RootEvent
 from nokv.cluster.raftstore.replica.timestamp_gate import OraclePort
 from nokv.rpc.region import Region, Store
 
-__all__ = ["CONTROL_TIMEOUT_S", "ControlPort"]
-
 CONTROL_TIMEOUT_S = 3.0
 
 

@@ -23,18 +23,6 @@ from nokv.errors import (
     StoreNotMatch,
 )
 
-__all__ = [
-    "AdmissionKind",
-    "AdmissionOutcome",
-    "AdmissionRecord",
-    "Diagnostics",
-    "PublishState",
-    "RestartPosture",
-    "TopologyOutcome",
-    "TransitionRecord",
-    "admission_outcome",
-]
-
 TOPOLOGY_MAX = 256
 """Maximum number of recorded transitions. The oldest one is dropped first."""
 

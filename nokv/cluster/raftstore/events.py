@@ -33,8 +33,6 @@ from nokv.cluster.raftstore.watch.watchers import Watchers
 from nokv.errors import Busy, ReadOnly
 from nokv.rpc.region import Region, RegionState
 
-__all__ = ["ReplicaEvents"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 

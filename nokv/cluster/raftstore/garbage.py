@@ -46,8 +46,6 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Busy, ReadOnly
 from nokv.rpc.region import Region
 
-__all__ = ["GarbageCollector"]
-
 SEARCH_ENTRIES = 25_000
 """A search slice does at most the work of reading this many entries."""
 DELETE_ENTRIES = 5_000

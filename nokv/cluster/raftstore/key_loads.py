@@ -17,8 +17,6 @@ from nokv._ext.read.view import fetch_for_gets, fetch_for_seeks, fetch_value
 from nokv.cluster.mvcc.view import RegionView
 from nokv.engine.db import DB
 
-__all__ = ["KeyLoad", "KeyLoads", "LoadPages"]
-
 BATCH_KEYS_MAX = 256
 """A load that would make a batch larger begins another one, so that a small request does not wait for a large one."""
 

@@ -64,8 +64,6 @@ from nokv.rpc.tls import Tls
 from nokv.rpc.transport import bind
 from nokv.server.stats import ServerStats
 
-__all__ = ["StoreConfig", "StoreNode", "StorePorts"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 PEER_CALL_S = 3.0

@@ -5,8 +5,6 @@ from typing import NamedTuple
 
 from nokv.rpc.region import PART_BYTES
 
-__all__ = ["SizeLimits", "StoreOptions"]
-
 LARGE_REGION_BYTES = 12 << 30
 
 

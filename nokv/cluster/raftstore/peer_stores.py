@@ -16,8 +16,6 @@ from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import open_channel, short_details
 
-__all__ = ["PeerStores"]
-
 
 class PeerStores:
     """Calls other stores by address. These calls are rare, so each opens its own channel."""

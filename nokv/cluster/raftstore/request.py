@@ -25,22 +25,6 @@ from nokv.cluster.raft import ReadState
 from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.rpc.region import Region
 
-__all__ = [
-    "KvRequest",
-    "ReadCommand",
-    "ReadRequest",
-    "Replies",
-    "Reply",
-    "ReplyStream",
-    "Scan",
-    "StepRequest",
-    "Tracer",
-    "WatchRequest",
-    "WriteRequest",
-    "WriteState",
-    "commands_for",
-]
-
 Scan = tuple[bytes, bytes, int, int]
 """A scan command: (start, end, limit, flags)."""
 ReadCommand = bytes | Scan

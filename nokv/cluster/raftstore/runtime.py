@@ -14,8 +14,6 @@ from nokv.cluster.raftstore.request import Tracer
 from nokv.env import Clock
 from nokv.env.ports import Randrange
 
-__all__ = ["Background", "Runtime", "ThreadPool"]
-
 
 class ThreadPool(Enum):
     """A kind of background work. Each has threads of its own, so that it never queues behind another kind."""

@@ -12,8 +12,6 @@ from nokv.engine.db import DB
 from nokv.env import Files
 from nokv.errors import PreconditionFailed
 
-__all__ = ["Storage"]
-
 
 class Storage:
     """The stored state of the store `store_id`, which listens at `address`. Only the store's thread changes it."""

@@ -38,8 +38,6 @@ from nokv.cluster.raftstore.watch.watchers import Watchers
 from nokv.errors import ReadOnly
 from nokv.rpc.region import Region
 
-__all__ = ["RegionStore"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 

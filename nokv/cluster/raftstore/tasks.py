@@ -15,8 +15,6 @@ from nokv.env.clock import aligned_delay_s
 from nokv.errors import DeadlineExceeded, InvariantError
 from nokv.server.cold_reads import ColdReads
 
-__all__ = ["StoreTasks", "next_period", "outcome_of", "wait_until"]
-
 POLL_S = 0.005
 CLIENT_THREADS = 8
 """The threads of `ThreadPool.CLIENTS`. Every other pool has one, and does its work in order."""

@@ -13,8 +13,6 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.engine import server_api
 from nokv.errors import Busy, ReadOnly
 
-__all__ = ["Upkeep"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 UPKEEP_TICKS = 50

@@ -4,8 +4,6 @@ from collections.abc import Callable, Collection
 from itertools import chain
 from typing import Any
 
-__all__ = ["args_to_key", "full_name"]
-
 
 def full_name(func: Callable[..., Any]) -> str:
     """Return the module and the qualified name of a function."""

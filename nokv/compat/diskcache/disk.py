@@ -9,8 +9,6 @@ from nokv.cache.codec import encode_key
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import NotSupported, UsageError
 
-__all__ = ["ENOVAL", "UNKNOWN", "Disk", "JSONDisk"]
-
 MODE_NONE, MODE_RAW, MODE_BINARY, MODE_TEXT, MODE_PICKLE = range(5)  # diskcache's numbers for how a value is stored
 NAMED_FILES_MAX = 64  # maximum number of temporary files that one cache keeps for `_Reader.name`
 

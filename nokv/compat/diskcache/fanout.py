@@ -9,8 +9,6 @@ from nokv.compat.diskcache.persistent import Deque, Index
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.env.files import OsFiles
 
-__all__ = ["FanoutCache"]
-
 
 class FanoutCache(Cache):
     """A `Cache` whose writes wait for a transaction instead of raising Timeout."""

@@ -9,8 +9,6 @@ from nokv.cache.diskcache_files import databases, query
 from nokv.compat.diskcache.disk import MODE_TEXT
 from nokv.errors import NotFound
 
-__all__ = ["Row", "read_rows", "read_settings"]
-
 
 class Row(NamedTuple):
     """One entry in diskcache's table."""

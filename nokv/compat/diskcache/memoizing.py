@@ -19,8 +19,6 @@ from nokv.compat.diskcache.call_keys import args_to_key, full_name
 from nokv.env.threads import ShieldedThread
 from nokv.errors import NoKVError
 
-__all__ = ["memoize", "memoize_stampede"]
-
 Ignore = Collection[int | str]
 
 

@@ -13,8 +13,6 @@ from nokv.cache.codec import encode_key
 from nokv.cache.entries import Entries
 from nokv.errors import UsageError
 
-__all__ = ["QUEUE_DIGITS", "QUEUE_START", "is_queue_key", "scan_queue", "scan_sorted", "sort_key"]
-
 Pairs = Iterator[tuple[Any, bytes]]  # keys with their entries
 
 QUEUE_START = 500_000_000_000_000  # the number of a queue's first item, as in diskcache

@@ -21,8 +21,6 @@ from nokv.compat.diskcache.ordering import scan_queue
 from nokv.engine import cache_api
 from nokv.engine.shared.handles import SharedTransaction
 
-__all__ = ["Deque", "Index"]
-
 # The rows of an Index, after the cache's prefix. A position is big-endian, so that a scan yields the keys in order.
 POSITION_OF = b"o"  # followed by an encoded key, it has that key's position; alone, the last position that was given
 KEY_AT = b"p"  # followed by a position, it has the encoded key

@@ -14,8 +14,6 @@ from typing import Any
 from nokv.compat.diskcache.call_keys import full_name
 from nokv.compat.diskcache.core import Cache, MemoBacking
 
-__all__ = ["Averager", "BoundedSemaphore", "Lock", "RLock", "barrier", "memoize_stampede", "throttle"]
-
 NO_VALUES = (0.0, 0)  # the (total, count) of an Averager to which nothing was added
 UNOWNED = (None, 0)  # the (owner, depth) of an RLock that was never acquired
 PAUSE_S = 0.001  # between two attempts to acquire a lock

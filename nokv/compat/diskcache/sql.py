@@ -12,8 +12,6 @@ from nokv.cache.cache import Cache, entries_of
 from nokv.cache.codec import MISSING, Record
 from nokv.errors import NotSupported, UsageError
 
-__all__ = ["Connection"]
-
 Row = tuple[Any, ...]
 
 # The patterns match a statement in lower case and without white space.

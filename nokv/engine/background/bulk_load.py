@@ -23,8 +23,6 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.env.ports import Clock
 from nokv.errors import Corruption
 
-__all__ = ["Load"]
-
 FLUSH_GAP_NS = 2 * 10**9  # a load ends when no memtable has been filled for this long
 ENTRIES_PER_GET = 32  # a load writes at least this many entries for each get,
 ENTRIES_PER_SCAN = 512  # and for each scan; more reads would lose more time than the writes gain

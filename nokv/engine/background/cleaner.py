@@ -27,8 +27,6 @@ from nokv.engine.compaction.picker import Compaction
 from nokv.engine.compaction.survey import HIDDEN_BY_MEMTABLES, Garbage, Survey, dead_entries
 from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["Cleaner", "unflushed"]
-
 MEASURE_S = 1.0  # the time between two measurements
 BUSY_SURVEY_S = 5.0  # the time between two surveys of garbage that cannot have settled
 

@@ -28,8 +28,6 @@ from nokv.engine.sst.table import LOWEST_TRAILER
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
-__all__ = ["FEW_ENTRIES_MAX", "Written", "earns_survey", "written_in", "written_to"]
-
 STEPS = 32  # hiding one part in this many of the stored bytes earns a survey
 STEP_BYTES_MIN = 256 << 10  # hiding fewer bytes never earns a whole survey; a quarter of `WASTE_BYTES_MIN`
 EXPIRY_WRITES = 32  # this many writes earn a survey while expired values seem to be due

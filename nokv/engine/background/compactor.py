@@ -33,8 +33,6 @@ from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor
 from nokv.errors import Corruption, NoKVError
 
-__all__ = ["Compactor", "LiveSequences"]
-
 Merge = Callable[[Iterable[int], int, Callable[[], None]], bool]
 """A manual compaction, with the arguments and the result of `VersionSet.compact_all`."""
 

@@ -19,8 +19,6 @@ from collections.abc import Callable
 
 from nokv.env.ports import Clock
 
-__all__ = ["Cooldown"]
-
 TIME_FACTOR = 7
 """A cooldown lasts this many times as long as its table has taken."""
 COOLDOWN_NS_MAX = 5_000_000_000

@@ -21,8 +21,6 @@ from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor
 from nokv.errors import NoKVError
 
-__all__ = ["Flusher"]
-
 
 class Flusher:
     """Runs the flushes of one directory, one at a time and oldest first, on `executor` or on a caller's thread."""

@@ -10,8 +10,6 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.timers import TimedAction, Timers
 from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["Reclaimer"]
-
 TICK_S = 1.0  # the real time that counts as one second
 MEMTABLE_BYTES_MIN = 128 << 10  # a directory without tables needs the timer once its memtable has this size
 BUSY_TICKS = 4  # ticks per second while the store is being written

@@ -2,8 +2,6 @@
 
 import threading
 
-__all__ = ["Signal", "Wakeup"]
-
 
 class Wakeup:
     """A wake-up call that stays pending until the waiter takes it. Several calls before that count as one.

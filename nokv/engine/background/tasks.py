@@ -11,8 +11,6 @@ from nokv._ext.db.apply import WritableStore
 from nokv.env.ports import Executor
 from nokv.errors import Closed
 
-__all__ = ["Step", "StepQueue", "submit"]
-
 Step = Callable[[WritableStore], None]
 
 

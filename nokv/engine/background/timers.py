@@ -17,8 +17,6 @@ from nokv.env.executor import DaemonThread
 from nokv.env.locks import interrupt_safe
 from nokv.env.ports import Clock, Executor, SchedulingClock
 
-__all__ = ["ThreadTimer", "TimedAction", "Timer", "Timers"]
-
 IDLE_S = 10.0  # a timer's thread calls `on_idle` after this long without a start
 
 

@@ -21,25 +21,6 @@ from typing import NamedTuple
 from nokv.engine.compaction.picker import Compaction, Levels, in_place, is_bottom, merge_into
 from nokv.engine.manifest.edit import FileMeta
 
-__all__ = [
-    "ENTRY_BYTES",
-    "FLUSH",
-    "MEMTABLES",
-    "PATIENCE_S",
-    "WASTE_BYTES_MIN",
-    "Flush",
-    "Waste",
-    "has_settled",
-    "is_due",
-    "is_due_at_close",
-    "pick_for_dead_entries",
-    "pick_for_garbage",
-    "pick_for_range_deletes",
-    "pick_for_seeks",
-    "read_weight",
-    "tolerated",
-]
-
 PATIENCE_S = 20.0  # waste of this age is old, and so is waste that would need this long to double
 TOLERATED_PART = 0.3  # of `table_garbage_percent`; this much waste may stay forever
 WASTE_BYTES_MIN = 1 << 20  # less waste is never worth a flush or a compaction

@@ -19,24 +19,6 @@ from typing import NamedTuple
 from nokv.engine.manifest.edit import FileMeta, touching
 from nokv.engine.sst.options import NEWEST_TABLE_FORMAT, LsmOptions, codec_for
 
-__all__ = [
-    "COMPRESSED_LEVEL_MIN",
-    "Compaction",
-    "deepen",
-    "due_bytes",
-    "in_place",
-    "is_bottom",
-    "level_bytes_max",
-    "merge_into",
-    "overlapping",
-    "pick_around",
-    "pick_compaction",
-    "pick_everything",
-    "pick_oversized",
-    "pick_range",
-    "pick_sinking",
-]
-
 Levels = Sequence[Sequence[FileMeta]]
 
 COMPRESSED_LEVEL_MIN = 2  # tables get `compression` from this level on, and `upper_compression` above it

@@ -26,8 +26,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import replace_file
 from nokv.errors import Corruption, NotSupported
 
-__all__ = ["Progress", "ProgressFile", "Record", "decode_record", "encode_record"]
-
 MAGIC = PROGRESS_MAGIC
 FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIIBB")  # magic, version, fingerprint, level, flags

@@ -18,8 +18,6 @@ from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.survey import deleted_in, hidden_by
 from nokv.engine.manifest.edit import FileMeta
 
-__all__ = ["covered_tables", "frees_space", "hidden_ranges", "step_bytes"]
-
 DELETES_PART = 4  # a memtable frees space if more than one in this many of its entries is a delete
 KEYS_AT_ONCE = 4096  # this many keys of a table are compared with the other tables at a time
 STEP_PART = 16  # about this part of the stored bytes is kept free for a purge

@@ -31,8 +31,6 @@ from nokv.engine.sst.table import LOWEST_TRAILER, join
 from nokv.engine.sst.writing import EVERYTHING, WrittenTable, write_tables
 from nokv.env.ports import Files
 
-__all__ = ["CompactionRunner"]
-
 READ_PART = 4  # after an interruption, the input of one table is limited to the input so far divided by this
 SAVE_TABLES = 16  # a save costs more with each table, so it waits until one in this many tables is new
 

@@ -24,8 +24,6 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["HIDDEN_BY_MEMTABLES", "Garbage", "Hider", "Survey", "dead_entries", "deleted_in", "entries_at", "hidden_by"]
-
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values

@@ -30,8 +30,6 @@ from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ports import Files, WritableFile
 from nokv.errors import Corruption
 
-__all__ = ["ValueFiles", "open_value_file", "rewrite_of", "value_name", "value_number"]
-
 SUFFIX = ".val"
 SMALL_PART = 256  # a file that is smaller than 1/SMALL_PART of value_file_bytes is not worth keeping separate
 

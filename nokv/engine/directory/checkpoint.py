@@ -22,8 +22,6 @@ from nokv.env.files import absolute
 from nokv.env.ports import Files
 from nokv.errors import PreconditionFailed
 
-__all__ = ["new_log", "write_checkpoint", "write_manifest"]
-
 FIRST_LOG_NUMBER = 1  # the number of a new log's first segment
 SEGMENT_BYTES = 1 << 20  # the size limit of a segment while the empty log is created
 

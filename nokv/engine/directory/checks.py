@@ -13,18 +13,6 @@ from nokv.env.paths import local_path
 from nokv.env.ports import Files
 from nokv.errors import NotFound, NotSupported, ReadOnly, Unavailable, UsageError
 
-__all__ = [
-    "LOCK_FILE",
-    "STAGE",
-    "STAGE_MARK",
-    "absent_hint",
-    "check_locks",
-    "check_writable",
-    "directory_name",
-    "held_files",
-    "typed_os_errors",
-]
-
 LOCK_FILE = "LOCK"
 SINGLE_MACHINE = "NOKV_SINGLE_MACHINE"  # the variable that gives a whole process the option `single_machine`
 STAGE, STAGE_MARK = "PARTIAL", "UNFINISHED"  # the folder in which a restore builds the database, and a file in it

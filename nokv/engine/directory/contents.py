@@ -24,22 +24,6 @@ from nokv.env.ownership import PARTIAL, begins_with, in_the_way, is_file, is_soc
 from nokv.env.ports import Files
 from nokv.errors import NotFound, UsageError
 
-__all__ = [
-    "OtherStore",
-    "find_other_store",
-    "foreign_names",
-    "holds_database",
-    "is_own",
-    "own_shared_files",
-    "refuse_foreign_files",
-    "refuse_inside_cluster",
-    "refuse_other_store",
-    "remove_copies",
-    "require_database",
-    "require_directory",
-    "resembles_own",
-]
-
 WAL_DIRECTORY = "wal"
 SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and after they were killed
 SHARED_FILES = ("board", "socket")  # the page that sharing processes map, and the socket of the one that compacts

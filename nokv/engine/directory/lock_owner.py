@@ -14,9 +14,6 @@ from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.platform import LINUX
 from nokv.errors import Locked
 
-__all__ = ["DYING_S", "has_shared_lock", "is_shared", "owner_of", "refusal", "wait_for_helper"]
-
-
 HELPER_END_S = 30.0  # the longest wait of `wait_for_helper`
 DYING_S = 1.0  # how long an exiting process may keep its last locks, which the kernel releases one after the other
 PAUSE_S = 0.002  # between two looks at the locks

@@ -14,22 +14,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption, ModeError, NotSupported, PreconditionFailed
 
-__all__ = [
-    "CLUSTER",
-    "MODES",
-    "MODE_FILE",
-    "PREPARING",
-    "SEEDED",
-    "STANDALONE",
-    "ModeRecord",
-    "check_open",
-    "check_transition",
-    "collapse_command",
-    "read_mode",
-    "remove_mode",
-    "write_mode",
-]
-
 STANDALONE = "standalone"
 PREPARING = "preparing"
 SEEDED = "seeded"

@@ -13,8 +13,6 @@ from typing import Any, cast
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files, WritableFile
 
-__all__ = ["files_for_copy", "files_for_repair", "is_private"]
-
 OTHER_USERS = stat.S_IRWXG | stat.S_IRWXO
 
 

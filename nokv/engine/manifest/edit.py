@@ -12,8 +12,6 @@ from nokv._ext.base.fields import FieldReader
 from nokv._ext.base.varint import varint
 from nokv.errors import Corruption, NotSupported
 
-__all__ = ["FileMeta", "ValueFileMeta", "VersionEdit", "decode_edit", "encode_edit", "touching"]
-
 EDIT_VERSION = 1  # every release reads this version
 DROPS_VERSION = 2  # the version of an edit that drops a family
 END = 0xA5  # never zero: tells a record that ends in zeros from one whose end was not written

@@ -6,8 +6,6 @@ from collections.abc import Container, Iterable
 from nokv.engine.manifest.log import CURRENT
 from nokv.env.ownership import PARTIAL
 
-__all__ = ["PROGRESS", "PROGRESS_FILES", "PROGRESS_MAGIC", "file_numbers", "find_leftovers"]
-
 PROGRESS = "COMPACTION"  # see compaction/progress.py
 PROGRESS_MAGIC = b"NOKVCMP\x01"
 PROGRESS_FILES = (PROGRESS, PROGRESS + ".tmp")

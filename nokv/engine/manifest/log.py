@@ -19,18 +19,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import replace_file, write_all
 from nokv.errors import Corruption, NotSupported
 
-__all__ = [
-    "ManifestWriter",
-    "manifest_marker",
-    "manifest_name",
-    "manifest_number",
-    "new_database_id",
-    "read_current",
-    "read_database_id",
-    "read_manifest",
-    "write_current",
-]
-
 MAGIC = b"NOKVMAN\x01"
 FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIQQI")  # magic, version, number, the id of the database, crc

@@ -8,8 +8,6 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
 
-__all__ = ["MaintainerKind", "Setup"]
-
 
 class MaintainerKind(enum.IntEnum):
     """The values of the control page's word HELPER."""

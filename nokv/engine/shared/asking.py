@@ -19,8 +19,6 @@ from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.platform import LINUX
 from nokv.errors import Busy, Indeterminate
 
-__all__ = ["StallTimer", "continue_helper", "send"]
-
 ONCE = frozenset({"drop_family", "ingest"})  # requests that must not be repeated
 
 

@@ -28,8 +28,6 @@ from nokv.env.locks import collector_paused
 from nokv.env.threads import ShieldedThread
 from nokv.errors import Busy, Closed
 
-__all__ = ["Claim", "SharedClaims", "decode_claims", "encode_claims"]
-
 TABLE_AT = 512
 TABLE_BYTES = PAGE_BYTES - TABLE_AT
 CLAIM_BYTES_MAX = 1024

@@ -78,8 +78,6 @@ if TYPE_CHECKING:
     from nokv.engine.copies import Ticket
     from nokv.engine.sst.external import CheckedTable, ExportedFile
 
-__all__ = ["SharedDB"]
-
 UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
 WATCHED_BYTES = 32 << 20  # a member whose tables are this large starts a thread that unmaps the removed ones
 CHECK_NS = 50_000_000  # the interval at which a writing process checks that there is a maintainer to sync for it

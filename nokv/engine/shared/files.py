@@ -14,8 +14,6 @@ from nokv.engine.directory.contents import SHARED_DIRECTORY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer
 
-__all__ = ["PinnedFiles", "scratch_path", "staged"]
-
 
 class PinnedFiles:
     """A file port that keeps its mappings, so that `place` can copy a file that the maintainer has removed."""

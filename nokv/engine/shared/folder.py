@@ -35,23 +35,6 @@ from nokv.env.ownership import in_the_way
 from nokv.env.signals import finish_first
 from nokv.errors import Busy, Closed, Corruption, Locked, NoKVError, NotSupported, ReadOnly, UsageError
 
-__all__ = [
-    "CLOSING_BYTE",
-    "HEADER",
-    "KEPT_BYTE",
-    "PAGE_BYTES",
-    "PLAIN_CACHE_BYTE",
-    "SENT_BYTE",
-    "SOCKET",
-    "STOPPED_S",
-    "TIMEOUT_S",
-    "WATCHING_BYTE",
-    "Folder",
-    "Word",
-    "check_header",
-    "retire",
-]
-
 PAGE_FILE, SOCKET = SHARED_FILES
 PAGE_BYTES = 4096
 MAGIC = SHARED_MAGIC

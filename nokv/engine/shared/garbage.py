@@ -5,8 +5,6 @@ from collections.abc import Callable, Iterable
 from nokv.engine.compaction.picker import Compaction, merge_into, pick_compaction
 from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["remove_garbage"]
-
 GARBAGE_SHARE_MIN = 0.1  # a value file with less garbage is not worth copying
 COPIED_SHARE_MAX = 0.12  # the share of the database that one merge may copy
 

@@ -12,8 +12,6 @@ from nokv._ext.db import db as compiled
 from nokv.engine.handles import Family
 from nokv.engine.transaction import Range, Transaction, split_range
 
-__all__ = ["SharedFamily", "SharedTransaction"]
-
 
 class SharedFamily(Family):
     """One family of a shared database. It has the same methods as the database."""

@@ -34,8 +34,6 @@ from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.env.threads import ShieldedThread
 
-__all__ = ["main"]
-
 STOPPING_S = 120.0  # a service manager waits about this long between its SIGTERM and its SIGKILL
 POLL_S = 0.5
 

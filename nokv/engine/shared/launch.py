@@ -28,8 +28,6 @@ from nokv.engine.shared.requests import HEARTBEAT_S, outcome, read_message
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.locks import interrupt_safe
 
-__all__ = ["LIMITS", "is_limited", "spawn_helper", "start_helper"]
-
 ATTEMPTS = 2  # the first helper may have been killed while it started
 FILES_MIN = 1024  # a process that may open fewer files counts as limited
 LIMITS = (resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_DATA, resource.RLIMIT_CPU)

@@ -28,8 +28,6 @@ from nokv.engine.wal.recovery import Walk, segment_number
 from nokv.env.ports import Files
 from nokv.errors import Busy, Corruption, ReadOnly
 
-__all__ = ["LentWal", "check_end"]
-
 SEGMENT_S = 1.0  # a segment should last this long, so that members can go on while a helper is replaced
 
 

@@ -40,8 +40,6 @@ from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Maintainer"]
-
 READ_BYTES = 256 << 10  # how much of the log is replayed before other threads may run
 LEAVING_S = 2.0  # how long a close waits for a member that is stopped with the control page's lock
 

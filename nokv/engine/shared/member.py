@@ -45,8 +45,6 @@ from nokv.errors import Busy, Closed, NoKVError, ReadOnly
 if TYPE_CHECKING:
     from nokv.engine.shared.maintainer import Maintainer
 
-__all__ = ["Member", "sleep_on"]
-
 WATCH_S = 0.1  # how often a member's thread looks at the control page while processes write
 SLEEP_S_MAX = 20.0  # a process that has lost the control page on a full disk cannot wake a thread that sleeps on it
 RETRY_S = 2.0  # the pause after a failed takeover, unless a caller is waiting

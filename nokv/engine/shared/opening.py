@@ -15,8 +15,6 @@ from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
 from nokv.errors import UsageError
 
-__all__ = ["open_shared", "refuse_options"]
-
 
 def refuse_options(**given: object) -> None:
     """Raise UsageError if any of these options is set, because a shared directory cannot have it."""

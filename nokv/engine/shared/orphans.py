@@ -7,8 +7,6 @@ import time
 
 from nokv.env.platform import LINUX
 
-__all__ = ["name_helper", "reap_helpers"]
-
 NAME = b"nokv-helper"
 ENDING_S = 1.0  # how long to wait for a helper that is about to end
 PAUSE_S = 0.001

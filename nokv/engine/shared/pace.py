@@ -9,8 +9,6 @@ from nokv.engine.compaction.picker import Levels, due_bytes
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.options import LsmOptions
 
-__all__ = ["pace_ns_per_kib"]
-
 COMPACTION_RATE_GUESS = 200e6  # bytes of input per second
 ROOM_MIN = 1 / 64  # as a fraction of a memtable, so that writes continue when level 0 is full
 

@@ -27,8 +27,6 @@ from nokv.env.platform import LINUX, path_of_descriptor
 from nokv.env.threads import ShieldedThread
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
-__all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]
-
 MESSAGE_BYTES_MAX = 16 << 20
 ADDRESS_BYTES_MAX = 103  # the longest path of a socket on macOS
 HEARTBEAT_S = 0.1  # the interval of the maintainer's heartbeats, and so of all checks for them

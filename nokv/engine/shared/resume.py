@@ -26,8 +26,6 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.env.locks import interrupt_safe
 from nokv.errors import ReadOnly
 
-__all__ = ["resume_log"]
-
 # Without a maintainer nothing is flushed, and each open reads the whole log. It may grow as long as that costs far less
 # than starting a helper.
 LOG_BYTES_MAX = 8 << 20

@@ -31,8 +31,6 @@ from nokv.engine.wal.follow import Follower
 from nokv.env.locks import interrupt_safe
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 
-__all__ = ["STATE_CLOSED", "STATE_OPEN", "Tail", "Tails"]
-
 STATE_OPEN, STATE_CLOSED = 0, 1  # the values of `_state`, as in _ext/read/view.pxd
 LARGE_RECORD_BYTES = 4 << 20  # a record that exceeds this and a memtable is read from the tables, after its flush
 RETIRED_BUFFERS_MAX = 3  # the memory that snapshots may keep in earlier tails, in write buffers

@@ -16,8 +16,6 @@ from nokv.engine.shared.folder import KEPT_BYTE, SENT_BYTE, Folder
 from nokv.env.hosts import threads_are_safe
 from nokv.env.threads import ShieldedThread
 
-__all__ = ["keep_while_sent"]
-
 POLL_S = 0.05
 THREAD = "nokv copy"  # a handle that is dropped on a thread named "nokv-..." would not wait until it has left
 

@@ -23,8 +23,6 @@ from nokv._ext.sst.packqueue import PackQueue
 from nokv._ext.sst.table import Table
 from nokv.engine.sst.options import LsmOptions
 
-__all__ = ["Encoding", "FlushEncodings", "merge_encoding"]
-
 NO_LIMIT = 1 << 31  # larger than any value
 SAMPLE_BYTES_MIN = 2 << 10
 SAMPLE_BYTES_MAX = 896 << 10

@@ -38,22 +38,6 @@ from nokv.env.ports import Buffer, Files
 from nokv.env.whole import write_all
 from nokv.errors import Corruption, PreconditionFailed, Unavailable, UsageError
 
-__all__ = [
-    "CheckedTable",
-    "ExportedFile",
-    "check_group",
-    "check_table",
-    "decode_families",
-    "encode_families",
-    "export",
-    "ingested_meta",
-    "key_bounds",
-    "open_linked",
-    "place",
-    "touches",
-    "write_external",
-]
-
 COPY_BYTES = 1 << 20  # a table that cannot be linked is copied in pieces of this size
 LINKED_SEQUENCE_MAX = 1 << 55  # half of all sequences, which leaves the receiver enough for its own writes
 

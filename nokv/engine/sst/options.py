@@ -5,8 +5,6 @@ from typing import Any, NamedTuple
 
 from nokv.errors import UsageError
 
-__all__ = ["NEWEST_TABLE_FORMAT", "LsmOptions", "codec_for"]
-
 NEWEST_TABLE_FORMAT = 4
 COMPRESSIONS = ("auto", "none", "lz4", "zstd")
 BOUNDS = {

@@ -6,8 +6,6 @@ from nokv.engine.manifest.edit import FileMeta
 from nokv.env.ports import Files
 from nokv.errors import Corruption
 
-__all__ = ["LOWEST_TRAILER", "join", "open_table", "table_name", "table_number"]
-
 SUFFIX = ".sst"
 LOWEST_TRAILER = bytes(8)  # a seek to a key with this ending finds the first entry of that key, or a later key
 

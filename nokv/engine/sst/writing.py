@@ -21,8 +21,6 @@ from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ownership import partial_path
 from nokv.env.ports import Files
 
-__all__ = ["EVERYTHING", "WrittenTable", "new_builder", "write_table", "write_tables"]
-
 EVERYTHING = 1 << 62  # a `table_bytes` that no table reaches
 
 

@@ -35,8 +35,6 @@ from nokv.engine.wal.recovery import (
 from nokv.env.ports import Files
 from nokv.errors import Corruption
 
-__all__ = ["Findings", "find_damage", "read_batches", "readable_segments"]
-
 RECORDS_PER_READ = 1024  # this bounds the memory for reading a segment
 UNKNOWN = -1  # the predecessor of a segment whose header is damaged
 

@@ -27,8 +27,6 @@ from nokv.env.ownership import read_part
 from nokv.env.ports import Files
 from nokv.errors import Corruption, Locked, NotSupported
 
-__all__ = ["destroy", "is_ours", "locked", "remove_database"]
-
 # The errors of removing a folder that has to stay: a mount point, a symbolic link, or one in another user's folder.
 STAYS = (errno.EBUSY, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.ENOTEMPTY, errno.EEXIST, errno.EROFS)
 

@@ -18,8 +18,6 @@ from nokv.engine.tools.destroy import is_ours, locked
 from nokv.engine.tools.repair import LOST, RepairReport, repair
 from nokv.env.files import OsFiles
 
-__all__ = ["dry_run_repair"]
-
 FIXED_NAMES = frozenset({CURRENT, LOST, WAL_DIRECTORY, LOCK_FILE, MODE_FILE})  # the view has these too
 
 

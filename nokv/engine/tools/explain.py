@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.db import DB
 
-__all__ = ["ExplainedStep", "Lookup"]
-
 Entry = tuple[bytes, int, bytes]
 """An entry as (family || key, kind, value)."""
 # The outcome for each kind of entry: 0 is a delete, 2 an expiring put, and 4 and 5 refer to a value file. The kind 1, a

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
     from nokv.env.ports import Buffer, Files
 
-__all__ = ["count_records", "log_records", "manifest_values", "table_entries", "table_properties", "value_records"]
-
 OWN_TYPES_END = 16  # record types from here on belong to other users of the log, such as Raft
 RECORD_NAMES = {1: "batch", 2: "segment-header", 3: "synced", 4: "link", 5: "filler", 6: "witness"}
 KIND_NAMES = {0: "delete", 1: "put", 2: "expiring-put", 3: "range-delete", 4: "reference", 5: "expiring-reference"}

@@ -23,8 +23,6 @@ from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.encoding import Encoding
 from nokv.errors import Corruption
 
-__all__ = ["Entry", "Gap", "Salvage"]
-
 Entry = tuple[bytes, int, int, bytes | None]  # family || user key, sequence, kind, and the value unless it is lost
 
 TRAILER_BYTES = 9  # after each block: its codec (1), the size of its payload (4) and its checksum (4)

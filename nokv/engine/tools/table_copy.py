@@ -17,8 +17,6 @@ from nokv.engine.sst.table import LOWEST_TRAILER, join, table_name
 from nokv.env.ownership import partial_path
 from nokv.errors import PreconditionFailed
 
-__all__ = ["copy_tables"]
-
 _NOT_ONLY_LIVE_ROWS = ("deletes", "range_deletes", "expiring", "value_files")  # properties of a table
 
 

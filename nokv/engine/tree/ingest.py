@@ -24,16 +24,6 @@ from nokv.env.files import may_link
 from nokv.env.ports import Files
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
-__all__ = [
-    "FamilyRanges",
-    "check_groups",
-    "export_tables",
-    "first_sequence",
-    "has_entries",
-    "ingest_tables",
-    "link_tables",
-]
-
 SINKING_SHARE = 16
 """A table that comes with linked ones skips the merges of the upper levels if it has at least `table_bytes`
 divided by this."""

@@ -23,8 +23,6 @@ from nokv.engine.compaction.survey import KIND_DELETE, Entry, deleted_in, entrie
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
-__all__ = ["LiveSize", "Share", "merge_level_0"]
-
 SHARES_MAX = 8192
 """A directory that would have more shares than this gets larger ones."""
 

@@ -22,8 +22,6 @@ from nokv.engine.wal import Wal
 from nokv.env.ports import Files
 from nokv.errors import NotFound, PreconditionFailed
 
-__all__ = ["ENGINE", "check_new", "recover"]
-
 ENGINE = "engine"  # the engine's name among the log's retainers
 
 

@@ -21,8 +21,6 @@ from nokv.engine.manifest.edit import FileMeta, touching
 from nokv.engine.sst.external import touches
 from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["remove_replaced"]
-
 
 def remove_replaced(versions: VersionSet, snapshots: Sequence[int], after_step: Callable[[], None]) -> bool:
     """Finish the first replacement that all readers see. Return False if there is none.

@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["Piece", "Reference", "engine_bounds", "outline", "referenced_bytes", "references_between", "thinned"]
-
 READ_ENTRIES_MAX = 2048
 """A table up to this size that refers to value files is always read. It has so few blocks that its index is too coarse
 for counting its keys."""

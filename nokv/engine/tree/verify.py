@@ -9,8 +9,6 @@ from nokv.engine.sst.table import join
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
-__all__ = ["VerifyReport", "verify"]
-
 
 @dataclass(frozen=True, slots=True)
 class VerifyReport:

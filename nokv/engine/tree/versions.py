@@ -82,8 +82,6 @@ if TYPE_CHECKING:
     from nokv.engine.compaction.run import CompactionRunner
     from nokv.engine.sst.encoding import Encoding
 
-__all__ = ["RESERVED_FAMILIES", "VersionSet"]
-
 RESERVED_FAMILIES = {"plain": 0, "default": 1, "lock": 2, "write": 3, "local": 4}
 """The families that have the same id in every directory, so that tables can be copied between directories."""
 FIRST_FREE_FAMILY = 16  # the ids below it are kept for reserved families

@@ -14,8 +14,6 @@ from nokv.env.ownership import SECTOR_BYTES, read_part
 from nokv.env.ports import Files
 from nokv.env.whole import write_all
 
-__all__ = ["END_NAME", "MAGIC", "NO_END", "decode_end", "encode_end", "read_end", "record_end"]
-
 # With this name, a copy in the order of names gets the file before any segment.
 END_NAME = "00000000000.free"
 MAGIC = b"NoKVWAL\0"

@@ -21,8 +21,6 @@ from nokv.engine.wal.recovery import SegmentInfo, follow_chain, read_info, read_
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption
 
-__all__ = ["Follower"]
-
 
 class Follower:
     """A position in a live log. Only one thread at a time may use it. After an error, start again with a new one."""

@@ -20,8 +20,6 @@ from nokv.engine.wal.recovery import FREE_SUFFIX, SEGMENT_SUFFIX, SegmentInfo, i
 from nokv.env.files import file_mode, read_uncached
 from nokv.env.ports import Buffer, Files, LogFile
 
-__all__ = ["NO_SPACE", "FoundSegment", "renew", "store_again"]
-
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 PIECE = 256 << 10  # bytes that are copied at a time, with the GIL
 

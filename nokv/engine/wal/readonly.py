@@ -9,8 +9,6 @@ from nokv.engine.wal.replay import LogPosition, replay_segments
 from nokv.env.ports import Files
 from nokv.errors import ReadOnly
 
-__all__ = ["ReadOnlyWal"]
-
 
 class ReadOnlyWal(WalCore):
     """The read methods of `Wal`, for a log that another process may be writing. It keeps no file open."""

@@ -7,8 +7,6 @@ from nokv._ext.wal.segment import DATA_START, SegmentReader
 from nokv.env.ports import Files
 from nokv.errors import Corruption
 
-__all__ = ["LogPosition", "replay_segments"]
-
 REPLAY_CHUNK = 256
 
 

@@ -20,9 +20,6 @@ from nokv.env.files import OsFiles, free_bytes
 from nokv.env.locks import interrupt_safe
 from nokv.env.ports import Files
 
-__all__ = ["RESERVE_NAME", "Reserve"]
-
-
 RESERVE_NAME = "0000000000.free"  # no segment has this number
 PIECE_BYTES = 64 << 10  # the file grows and shrinks by multiples of this
 SPARE_TIMES = 4  # a database without large tables holds a reserve only if this many times as much is free

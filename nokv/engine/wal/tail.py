@@ -23,8 +23,6 @@ from nokv.engine.wal.recovery import SegmentInfo, read_info, read_link, segment_
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption
 
-__all__ = ["LogTail", "Stop"]
-
 
 class Stop(enum.Enum):
     """The reason why a read has returned. The tail cannot continue after HOLE and REWRITTEN."""

@@ -15,8 +15,6 @@ from nokv._ext.base.batch import checked_slices, expiry_after
 from nokv.api.arguments import check_bulk
 from nokv.api.types import FamilyLike, Pairs
 
-__all__ = ["BulkWrite"]
-
 SLICE_PAIRS = 2048
 SLICE_BYTES = 256 << 10  # a batch of this size is still in the CPU's cache when it is copied into the memtable
 

@@ -11,24 +11,6 @@ thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
 In all functions, `capacity` is the size at which a memtable is full. The *overshoot* is what it grows beyond that.
 """
 
-__all__ = [
-    "FLUSH_RATE_GUESS",
-    "LEVEL0_PAUSE_S_MAX",
-    "OVERSHOOT",
-    "PAUSE_S_MAX",
-    "PAUSE_S_MIN",
-    "PAUSE_S_SHORT",
-    "RARE_PAUSE_S",
-    "SLICES",
-    "due_s",
-    "level0_pause_s",
-    "longest_pause_s",
-    "overshoot_bytes",
-    "overshoot_pause_s",
-    "pause_s",
-    "slice_bytes",
-]
-
 SLICES = 96  # per memtable, unless `slice_bytes` joins or divides them
 RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
 RARE_FROM_WRITES = 1000  # pauses count as rare, beyond the 99.9th percentile, if this many writes lie between two

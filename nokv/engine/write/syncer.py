@@ -9,8 +9,6 @@ from nokv.engine.directory.ancestry import Recorder
 from nokv.engine.wal import Wal
 from nokv.errors import Closed, ReadOnly
 
-__all__ = ["sync_action", "sync_interval"]
-
 
 def sync_interval(store: WritableStore, wal: Wal) -> None:
     """Sync everything that has been written so far, unless the log has failed."""

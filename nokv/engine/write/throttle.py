@@ -28,8 +28,6 @@ from nokv.engine.write.pause_policy import (
 )
 from nokv.env.ports import Clock
 
-__all__ = ["Pacer"]
-
 SLEEP_S_MIN = 0.00005  # the system's timers are no finer (prctl(2), PR_SET_TIMERSLACK); the next pause makes up for it
 FLUSH_MARGIN = 1.15  # a safety factor for the expected duration of a flush
 TRAINING_S = 0.05  # how much longer the training of a dictionary is expected to take while it runs

@@ -54,8 +54,6 @@ from nokv.engine.write.throttle import Pacer
 from nokv.env.ports import Executor
 from nokv.errors import Conflict, NoKVError, ReadOnly
 
-__all__ = ["RoomPort", "WritePort", "Writer"]
-
 CLOSE_FLUSH_BYTES = 64 << 10  # a close leaves less than this to be replayed by the next open
 CHECKS_MAX = 1000  # maximum number of checks in one commit
 BUFFER_BYTES_PER_SLOT = 32  # a fresh memtable's hash index has at most one slot for this many bytes of the buffer

@@ -15,8 +15,6 @@ from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import role_of_units
 
-__all__ = ["Traffic", "bind_services", "identify"]
-
 
 @dataclass(slots=True)
 class Traffic:

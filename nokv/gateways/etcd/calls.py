@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.roles import Role
 
-__all__ = ["Caller", "Reply", "Stream", "Unary", "caller_of", "is_abandoned"]
-
 
 @dataclass(frozen=True, slots=True)
 class Caller:

@@ -10,8 +10,6 @@ from nokv.errors import UsageError
 from nokv.gateways.etcd.web_tokens import WebTokens
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["REQUEST_BYTES_LIMIT", "EtcdConfig", "Listener", "Urls"]
-
 REQUEST_BYTES_LIMIT = 32 << 20
 
 

@@ -7,8 +7,6 @@ from typing import Any
 from nokv.errors import UsageError
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["WebTokens"]
-
 CACHED_TOKENS_MAX = 4096
 # As in etcd, the audience, the subject and the id that another issuer adds are ignored.
 _CHECKS: Any = {"require": ["exp"], "verify_aud": False, "verify_sub": False, "verify_jti": False}

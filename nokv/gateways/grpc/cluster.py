@@ -19,8 +19,6 @@ from nokv.errors import Conflict
 from nokv.gateways.grpc.conditions import FamilyKey, holds
 from nokv.pb import data_pb2 as pb
 
-__all__ = ["ClusterTransactions"]
-
 UNCLAIMED_ATTEMPTS = 2
 """The attempts before a transaction claims its keys. With only one, `run` would not try its fast commit, which
 needs no timestamp and compares the values that were read."""

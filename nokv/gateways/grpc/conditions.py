@@ -5,8 +5,6 @@ from typing import Any, Protocol
 
 from nokv.pb import data_pb2 as pb
 
-__all__ = ["FamilyKey", "Transactions", "holds"]
-
 FamilyKey = tuple[str, bytes]
 """The name of a family, and a key in it."""
 

@@ -11,8 +11,6 @@ from nokv.engine.server_api import new_batch, now_ms
 from nokv.gateways.grpc.conditions import FamilyKey, holds
 from nokv.pb import data_pb2 as pb
 
-__all__ = ["DirectoryTransactions"]
-
 _State = tuple[list[int], dict[FamilyKey, int | None]]
 """The positions of the conditions that do not hold, and the expiry times that the writes keep."""
 

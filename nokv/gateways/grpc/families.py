@@ -9,8 +9,6 @@ from nokv.cluster.mvcc.view import MVCC_FAMILIES
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.errors import NotFound, UsageError
 
-__all__ = ["Families"]
-
 
 class Families:
     """A cache of family handles. The handle of a dropped family raises NotFound, so it never gives a wrong result."""

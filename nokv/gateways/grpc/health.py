@@ -9,8 +9,6 @@ from grpc_health.v1.health_pb2 import HealthCheckResponse
 from nokv.api.protocols import AsyncStore
 from nokv.errors import Busy, KeyLocked, NoKVError
 
-__all__ = ["Health"]
-
 logger = logging.getLogger("nokv.grpc")
 
 CHECK_S = 2.0

@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     from nokv.server.metrics import Page
     from nokv.server.stats import ServerStats
 
-__all__ = ["DataServer"]
-
 logger = logging.getLogger("nokv.grpc")
 
 SERVICE: str = pb.DESCRIPTOR.services_by_name["Data"].full_name

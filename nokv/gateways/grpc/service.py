@@ -21,8 +21,6 @@ from nokv.gateways.grpc.directory import DirectoryTransactions
 from nokv.gateways.grpc.families import Families
 from nokv.pb import data_pb2 as pb
 
-__all__ = ["DataService", "TooLarge"]
-
 READS_MAX = 1024
 """Maximum number of keys in a Get, and of conditions in a Txn."""
 WRITES_MAX = 4096

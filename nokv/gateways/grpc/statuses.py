@@ -8,8 +8,6 @@ from nokv.gateways.grpc.service import TooLarge
 from nokv.rpc.http2.server import Refusal
 from nokv.rpc.http2.status import StatusCode
 
-__all__ = ["status_of"]
-
 _UNKNOWN_OUTCOME = (StatusCode.UNKNOWN, "indeterminate")  # Clients and proxies repeat a call after UNAVAILABLE.
 _UNAVAILABLE = (StatusCode.UNAVAILABLE, "unavailable")
 _PRECONDITION = (StatusCode.FAILED_PRECONDITION, "precondition")

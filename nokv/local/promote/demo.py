@@ -35,8 +35,6 @@ from nokv.local.promote.demo_data import Counts, read_entries
 from nokv.local.promote.run import MigrationRun
 from nokv.local.supervisor import Supervisor
 
-__all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]
-
 LOAD_BATCH = 200
 MISSING = b""  # the ledger's fingerprint of a deleted key
 MARK = ".nokv-demo"  # this file shows that a demo has made the folders beside it

@@ -16,8 +16,6 @@ from nokv.backup.transfer.rows import ENDINGS, NotRows, kind_of, read_rows
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 
-__all__ = ["Counts", "default_source", "read_entries"]
-
 VALUE_MAX = 1 << 20
 SKIPPED_DIRECTORIES = ("site-packages", "dist-packages")
 

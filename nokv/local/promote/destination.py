@@ -18,8 +18,6 @@ from nokv.local.promote.ports import Destination, Host
 from nokv.pb import admin_pb2
 from nokv.rpc.transport import bind
 
-__all__ = ["check_stores", "check_unused", "choose_stores"]
-
 REACH_S = 15.0
 """Timeout of each call to a store in `check_stores`."""
 

@@ -24,16 +24,6 @@ from nokv.errors import PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.ports import Destination, Host
 
-__all__ = [
-    "MigrationGoal",
-    "begun_cluster",
-    "other_cluster",
-    "placed_replicas",
-    "replicas_of",
-    "stop_command",
-    "way_back",
-]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationGoal:

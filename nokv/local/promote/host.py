@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from nokv.env.ports import Executor, Files
     from nokv.rpc.http2.server import Server
 
-__all__ = ["LocalHost"]
-
 STORE_PORT = 20160
 MESSAGE_BYTES_MAX = 1 << 16
 

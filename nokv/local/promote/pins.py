@@ -8,8 +8,6 @@ from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
 from nokv.errors import NoKVError
 
-__all__ = ["HOLD_MS", "pin", "pinned"]
-
 logger = logging.getLogger("nokv.promotion")
 
 HOLD_MS = 30_000

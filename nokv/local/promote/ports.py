@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from nokv.local.supervisor import Supervisor
     from nokv.rpc.http2.server import Server
 
-__all__ = ["Destination", "Host", "RestoreGoal"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Destination:

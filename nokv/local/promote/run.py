@@ -78,8 +78,6 @@ if TYPE_CHECKING:
     from nokv.engine.db import DB
     from nokv.local.supervisor import Supervisor
 
-__all__ = ["MigrationRun", "promote"]
-
 META_ROOTS = 3
 WAIT_S = 60.0
 POLL_S = 0.05

@@ -26,8 +26,6 @@ from nokv.local.promote.destination import check_stores, check_unused, choose_st
 from nokv.local.promote.ports import Destination, Host
 from nokv.rpc.tls import load_tls
 
-__all__ = ["Source", "check_destination", "joined_cluster_id"]
-
 SOURCE_ID_MIN = 100
 """The id of a removed store is never used again, so the source leaves the small ids to the cluster's machines."""
 

@@ -8,8 +8,6 @@ from typing import cast
 from nokv.admin.core.loop import is_interrupt
 from nokv.local.reports import RunFacts, RunReport, StageRow
 
-__all__ = ["Summary"]
-
 
 class Summary:
     """Records the stages of a run, and reports them to `say(line)` and to `show(label, bytes done, total)`.

@@ -29,8 +29,6 @@ from nokv.rpc.region import Region
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["Reading", "Verification", "difference"]
-
 CUT_OFF_MARGIN_MS = 2_000
 CATCH_UP_POLL_S = 0.02
 

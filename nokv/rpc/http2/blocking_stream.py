@@ -26,8 +26,6 @@ from nokv.rpc.http2.metadata import (
 )
 from nokv.rpc.http2.status import UNPROCESSED
 
-__all__ = ["BlockingStream", "StreamBroken"]
-
 READ_BYTES = 96 << 10
 """The buffer size of one read. From 128 KiB on, malloc would map and unmap memory for each read."""
 SLICE_S = CHECK_S / 2

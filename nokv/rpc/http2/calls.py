@@ -24,8 +24,6 @@ from nokv.rpc.http2.metadata import Metadata, list_bytes, status_headers, to_hea
 from nokv.rpc.http2.status import StatusCode
 from nokv.rpc.latencies import request_ended
 
-__all__ = ["Call", "Method", "TaskCall", "UnaryCall"]
-
 logger = logging.getLogger("nokv.rpc")
 
 _OPENING: Headers = [(":status", "200"), ("content-type", "application/grpc")]

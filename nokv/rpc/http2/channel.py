@@ -29,8 +29,6 @@ from nokv.rpc.http2.metadata import (
 )
 from nokv.rpc.http2.status import EOF, UNPROCESSED, Connectivity, RpcError, StatusCode
 
-__all__ = ["Channel"]
-
 READY, IDLE = Connectivity.READY, Connectivity.IDLE
 CONNECTING, FAILED = Connectivity.CONNECTING, Connectivity.TRANSIENT_FAILURE
 SHUTDOWN = Connectivity.SHUTDOWN

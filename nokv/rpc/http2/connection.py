@@ -18,8 +18,6 @@ from nokv.env.clock import aligned_delay_s
 from nokv.rpc.http2.core import PREFACE, Core
 from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
 
-__all__ = ["CLOSE_TIMEOUT_S", "Connection"]
-
 CLOSE_TIMEOUT_S = 1.0
 WRITE_BUFFER_BYTES = 256 << 10
 UNREAD_BYTES = 64 << 10

@@ -23,8 +23,6 @@ from nokv.rpc.http2.core import Core
 from nokv.rpc.http2.secure import TlsTransport, wait_for_handshake
 from nokv.rpc.threads import in_own_thread
 
-__all__ = ["dial"]
-
 STAGGER_S = 0.25
 
 _descriptors: weakref.WeakKeyDictionary[Connection, tuple[int, os.stat_result]] = weakref.WeakKeyDictionary()

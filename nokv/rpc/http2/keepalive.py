@@ -10,8 +10,6 @@ from typing import Any
 
 from nokv.env.platform import LINUX
 
-__all__ = ["CHECK_S", "has_unacknowledged_data", "is_unreachable", "watch"]
-
 CHECK_S = 1.0
 """The interval between checks of a connection that is waiting for its peer."""
 UNACKNOWLEDGED_MS_MAX = 5_000

@@ -11,22 +11,6 @@ from urllib.parse import quote, unquote
 from nokv.rpc.http2.core import Headers, encode_headers
 from nokv.rpc.http2.status import StatusCode
 
-__all__ = [
-    "ACCEPT_ENCODING",
-    "WINDOW_BITS",
-    "Metadata",
-    "from_headers",
-    "list_bytes",
-    "opening",
-    "status_headers",
-    "status_of",
-    "status_of_other_answer",
-    "timeout_header",
-    "timeout_s",
-    "to_headers",
-    "user_agent",
-]
-
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 WINDOW_BITS = {"identity": 0, "deflate": 15, "gzip": 31}

@@ -12,8 +12,6 @@ from typing import Any
 
 from nokv.rpc.http2.connection import Connection
 
-__all__ = ["TlsTransport", "wait_for_handshake"]
-
 RECORD_BYTES = 16 << 10
 """The maximum size of a TLS record."""
 

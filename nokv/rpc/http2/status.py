@@ -8,8 +8,6 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Any
 
-__all__ = ["EOF", "UNPROCESSED", "Connectivity", "RpcError", "StatusCode"]
-
 EOF: Any = type("EOF", (), {"__repr__": lambda _: "EOF"})()
 """The value that `read` returns after the last message."""
 UNPROCESSED = ("nokv-unprocessed", "1")

@@ -17,8 +17,6 @@ import h11
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import ErrorCode, Headers, Stream, encode_headers
 
-__all__ = ["Request", "Response", "Site"]
-
 logger = logging.getLogger("nokv.rpc")
 
 HEAD_BYTES_MAX = 16 << 10

@@ -16,8 +16,6 @@ from typing import Any
 
 from nokv.testing.histories.records import Finding, Record, around, is_number, malformed, needed
 
-__all__ = ["check"]
-
 
 def check(records: list[Record]) -> Finding | None:
     """Return the earliest read that shows an impossible balance, or None if there is none."""

@@ -4,8 +4,6 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 
-__all__ = ["cycle"]
-
 STARTS_MAX = 64
 """Maximum number of nodes from which a short cycle is searched."""
 

@@ -13,8 +13,6 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["Operation", "Step", "Stuck", "find_violation", "register_step", "search", "versioned_register_step"]
-
 
 @dataclass(slots=True)
 class Operation:

@@ -27,8 +27,6 @@ from typing import Any
 from nokv.testing.histories.graph import cycle
 from nokv.testing.histories.records import Finding, Record, malformed, needed, said
 
-__all__ = ["check"]
-
 
 @dataclass(slots=True)
 class _Transaction:

@@ -8,8 +8,6 @@ from typing import Any, NoReturn, TypeGuard
 
 from nokv.errors import UsageError
 
-__all__ = ["Finding", "Record", "around", "is_number", "malformed", "needed", "read_records", "said"]
-
 LINE_SHOWN_MAX = 200
 AROUND_MAX = 8
 """A finding shows at most this many overlapping operations, and half as many that ended before."""

@@ -18,8 +18,6 @@ from typing import Any
 from nokv.testing.histories.linearizability import Operation, register_step, search
 from nokv.testing.histories.records import Finding, Record, around, malformed, needed
 
-__all__ = ["check"]
-
 INFINITY = float("inf")
 
 

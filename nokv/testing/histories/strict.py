@@ -20,8 +20,6 @@ from typing import NamedTuple
 from nokv.errors import UsageError
 from nokv.testing.histories.records import Finding, Record, around, malformed
 
-__all__ = ["check"]
-
 NEVER = float("inf")
 DEAD_ENDS_MAX = 2_000_000
 """The search gives up after this many wrong choices."""

@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from nokv.cluster.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.node import StoreProcess
 
-__all__ = ["ClusterChecks", "checked_commits", "confirmed_leaders", "covers_all"]
-
 
 @contextmanager
 def checked_commits() -> Iterator[None]:

@@ -27,8 +27,6 @@ from tests.sim.control.host import Life, VirtualLoop
 from tests.sim.control.transport import RpcNetwork
 from tests.sim.values import Violation
 
-__all__ = ["ACCOUNTS", "COUNTERS", "OPENING", "REGISTERS", "SimClient", "Told", "connect"]
-
 REGISTERS = [b"%d-register" % number for number in (0, 4, 8)]
 ACCOUNTS = [b"%d-account" % number for number in range(10)]
 COUNTERS = [b"1-counter", b"8-counter"]

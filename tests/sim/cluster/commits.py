@@ -37,8 +37,6 @@ from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
 from tests.support.knobs import knobs
 
-__all__ = ["COMMITS_MUTANTS", "CommitsSim"]
-
 COUNTER = b"2-counter"
 BASE = 4
 """Each increment adds another power of this number, so that a second effect does not carry into the next digit."""

@@ -15,8 +15,6 @@ from tests.sim.control.node import Process, RootProcess
 if TYPE_CHECKING:
     from tests.sim.cluster.world import ClusterSim
 
-__all__ = ["Faults"]
-
 POWER: tuple[CrashMode, ...] = ("keep", "drop", "names", "torn", "random", "random")
 TIME_FAULTS = ("control_plane", "crash_leader", "cut_from_stores", "jump_clock", "pause_store", "slow_network")
 

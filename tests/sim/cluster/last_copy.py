@@ -42,8 +42,6 @@ from tests.sim.control.mutants import Patch
 from tests.sim.control.node import Process
 from tests.sim.values import Violation
 
-__all__ = ["LAST_COPY_MUTANTS", "PROCEDURES", "LastCopySim"]
-
 PROCEDURES = ("catch_up", "rebuild", "merge", "move", "drain", "rollback", "absence")
 KEYS = [b"%d-key-%d" % (digit, number) for digit in range(10) for number in range(4)]
 VALUE_BYTES = 150

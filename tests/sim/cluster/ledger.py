@@ -38,8 +38,6 @@ from tests.sim.control.host import Life, discard, unwind
 from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
 
-__all__ = ["LEDGER_MUTANTS", "LedgerSim"]
-
 CELLS = [b"%d-cell" % number for number in range(10)]
 TRAVELLERS = 16
 CALLS = 8

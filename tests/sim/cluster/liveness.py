@@ -36,8 +36,6 @@ from tests.sim.control.node import CoordinatorProcess, Process, RootProcess
 from tests.sim.outsiders import DIRECTIONS, cut, strike
 from tests.sim.values import Violation
 
-__all__ = ["LIVENESS_MUTANTS", "LivenessSim"]
-
 FIRE_S = 2.0
 CALM_S = 5.0
 RECOVERY_S = 12.0

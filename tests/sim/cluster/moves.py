@@ -31,8 +31,6 @@ from tests.sim.control.mutants import Patch
 from tests.sim.control.node import Process
 from tests.sim.values import Violation
 
-__all__ = ["CASES", "MOVE_MUTANTS", "MoveSim"]
-
 SERVED_S = 20.0
 """Several election timeouts, and the pauses of a client that tries again."""
 

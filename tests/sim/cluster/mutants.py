@@ -46,8 +46,6 @@ from nokv.cluster.raftstore.topology import snapshots
 from nokv.cluster.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
 
-__all__ = ["CLUSTER_MUTANTS", "COMMIT_MUTANTS", "SCRIPTED_MUTANTS"]
-
 
 # -- transactions -----------------------------------------------------------------------------------------------------
 def _secondaries_first(original: Any) -> Any:

@@ -30,8 +30,6 @@ from tests.sim.control.transport import RaftPort, RpcNetwork
 if TYPE_CHECKING:
     from nokv.cluster.raftstore.replica.peer import StorePeer
 
-__all__ = ["StorePeers", "StoreProcess"]
-
 FAST_SYNC_S = 0.0001
 """The time that a store measures for a sync on a fast disk."""
 

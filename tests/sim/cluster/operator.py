@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from nokv.cluster.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.world import ClusterSim
 
-__all__ = ["Operator"]
-
 TIMEOUT_S = 4.0
 REGIONS_MAX = 9
 

@@ -14,8 +14,6 @@ from typing import Any
 from nokv.errors import Busy, Conflict, DeadlineExceeded, Indeterminate, KeyLocked, NotLeader, Unavailable
 from nokv.testing import histories
 
-__all__ = ["KEYS", "NOT_NOW", "OrderedLoad"]
-
 KEYS = [b"%d-ordered" % number for number in (0, 3, 6, 9)]
 NOT_NOW = (Unavailable, DeadlineExceeded, Busy, NotLeader, KeyLocked, Conflict)
 LONG_TTL_MS = 10 * 365 * 86_400_000

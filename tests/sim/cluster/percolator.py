@@ -33,8 +33,6 @@ from tests.sim.cluster.world import FIRST_CLIENT, PAUSE_S
 from tests.sim.control.host import Life
 from tests.sim.values import Violation
 
-__all__ = ["PERCOLATOR_MUTANTS", "PercolatorSim"]
-
 CLIENTS = 3
 HOLD_MS = 2_000
 OUTAGE_S = 45.0

@@ -36,8 +36,6 @@ from tests.sim.cluster.ledger import CELLS, Entry, LedgerSim, Writer, _get, _sca
 from tests.sim.cluster.ordered import NOT_NOW
 from tests.sim.values import Violation
 
-__all__ = ["PROGRESS_MUTANTS", "ProgressSim"]
-
 ATTEMPTS_MAX = 10
 SCENES = ("stream", "stream", "stream", "locks", "moving", "hang", "chain", "burst", "wide")
 FAULTS = ("crash_leader", "crash_store", "cut_one", "cut_from_stores")

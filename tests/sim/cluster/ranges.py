@@ -24,8 +24,6 @@ from tests.sim.cluster.operator import REGIONS_MAX, Operator
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.values import Violation
 
-__all__ = ["RANGE_MUTANTS", "RangeSim"]
-
 ARCHIVE = Keyspace("archive", 16)
 SHELF = [b"s-%d" % number for number in range(6)]
 SHELVES = [(PLAIN, PLAIN.bounds(b"s-", b"s.")), (ARCHIVE, ARCHIVE.bounds(b"", b""))]

@@ -35,8 +35,6 @@ from tests.sim.cluster.world import JUDGE, OPERATOR, ClusterReport, ClusterSim
 from tests.sim.control.mutants import Patch
 from tests.sim.values import Violation
 
-__all__ = ["REPAIR_MUTANTS", "RepairSim"]
-
 TICK_S = 0.2
 """Slow ticks make the long waits of a repair cheap."""
 WRITE_PAUSE_S = 1.0

@@ -15,8 +15,6 @@ from nokv.cluster.mvcc.steps import scan_locks
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 
-__all__ = ["A", "B", "Stage", "Tap", "Z", "play"]
-
 A, B, Z = b"0-ordered", b"3-ordered", b"9-ordered"
 """A and B are in one region, and Z in the other. One store leads both."""
 

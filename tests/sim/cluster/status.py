@@ -18,8 +18,6 @@ from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.host import Life
 
-__all__ = ["sim_admin", "status"]
-
 
 async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
     """Return the status as it is seen from the clients' network, or None if no process answers."""

@@ -17,8 +17,6 @@ from nokv.rpc.server import refusal_of
 from tests.sim.control.host import Life
 from tests.sim.control.transport import Links, RpcChannel, RpcNetwork, RpcServer, _Abort
 
-__all__ = ["StoreChannel"]
-
 FIRST_RETRY_S = 1.0
 RETRANSMIT_S = (0.2, 0.6)
 STALLED_S = (0.3, 3.0)

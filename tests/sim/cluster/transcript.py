@@ -31,8 +31,6 @@ from tests.sim.cluster.stage import Stage
 from tests.sim.cluster.world import PAUSE_S, ClusterSim
 from tests.support.steps import decoded_step
 
-__all__ = ["Transcript", "transcribe"]
-
 Send = Callable[[], Awaitable[Any]]
 FLAGS = {"waits_for_locks": "waits", "records_outcome": "recorded", "lock_expired": "expired", "drops_family": "drops"}
 SCAN_FLAGS = ("reverse", "keys", "versions", "locks", "families")

@@ -36,8 +36,6 @@ from tests.sim.cluster.world import DRIFT, LAST_S, NS, PAUSE_S, ClusterSim
 from tests.sim.values import Violation
 from tests.support.knobs import knobs
 
-__all__ = ["WATCH_MUTANTS", "WatchSim", "replayed", "run_watch"]
-
 RETENTION_S = 9
 PROMISED_S = RETENTION_S * (1 - 2 * DRIFT) - RENEW_S
 """Clocks drift, and a new coordinator may only know of the renewal before the last."""

@@ -50,8 +50,6 @@ from tests.sim.control.world import watched_log
 from tests.sim.values import Violation
 from tests.support.knobs import knobs
 
-__all__ = ["ClusterReport", "ClusterSim"]
-
 NS = 1_000_000_000
 FIRE_S = 5.0
 EVENTS_MAX = 30_000

@@ -19,9 +19,6 @@ from nokv.cluster.metaroot.events import EventKind, RootEvent, RootRecord, RootT
 from nokv.cluster.metaroot.state import RootState
 from tests.sim.values import Violation
 
-__all__ = ["Checker", "TailChecker"]
-
-
 FOLDABLE = frozenset({EventKind.ALLOCATOR_FENCED, EventKind.LEASE_RENEWED, EventKind.HOLDS_ANNOUNCED})
 """The kinds of event that a later one of the same kind may supersede."""
 

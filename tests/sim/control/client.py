@@ -28,8 +28,6 @@ from tests.sim.control.checker import Checker, TailChecker
 from tests.sim.control.host import Life, VirtualLoop
 from tests.sim.values import Violation
 
-__all__ = ["SimClient"]
-
 NOT_NOW = (Unavailable, DeadlineExceeded, Indeterminate, NotLeader, Busy)
 TIMEOUT_S = 3.0
 

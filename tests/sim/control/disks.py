@@ -25,8 +25,6 @@ from tests.sim.values import Violation
 if TYPE_CHECKING:
     from tests.sim.control.world import ControlSim
 
-__all__ = ["DiskFaults"]
-
 STRANGE_STORE = 66_666
 TWIN_S = 2.0
 

@@ -22,8 +22,6 @@ from typing import Any
 
 from nokv.testing.files import CrashPoint
 
-__all__ = ["Life", "SimClock", "VirtualHandle", "VirtualLoop"]
-
 _LIFE: contextvars.ContextVar[Life] = contextvars.ContextVar("life")
 THREAD_HOP_NS = 1_000_000
 """The simulated delay of a call on another thread."""

@@ -32,8 +32,6 @@ from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.rpc.callers import Failover
 from nokv.rpc.cluster import ClusterId
 
-__all__ = ["CONTROL_MUTANTS", "Patch", "planted"]
-
 Patch = tuple[Any, str, Callable[[Any], Any]]
 """(owner, attribute, a function that builds the replacement from the original)."""
 

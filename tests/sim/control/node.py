@@ -19,8 +19,6 @@ from tests.sim.control.host import Life, SimClock, VirtualLoop, discard
 from tests.sim.control.transport import RaftPort, RpcNetwork
 from tests.sim.values import Violation
 
-__all__ = ["CoordinatorProcess", "Process", "RootProcess", "abandon"]
-
 
 class _WatchedMachine(RootMachine):
     """Tells the checker what was applied."""

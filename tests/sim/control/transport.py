@@ -32,8 +32,6 @@ from nokv.rpc.server import refusal_of
 from nokv.testing.network import SimEndpoint, SimNetwork
 from tests.sim.control.host import Life, VirtualLoop
 
-__all__ = ["Links", "RaftPort", "RpcChannel", "RpcNetwork", "RpcServer"]
-
 STREAM_WINDOW = 8
 LATE_S_MAX = 5.0
 Observer = Callable[[str, str, Any], None]

@@ -31,8 +31,6 @@ from tests.sim.control.node import CoordinatorProcess, Process, RootProcess
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.values import Violation
 
-__all__ = ["ControlReport", "ControlSim", "watched_log"]
-
 NS = 1_000_000_000
 FAULTS_S = 7.0
 SERVICE_S = 11.5

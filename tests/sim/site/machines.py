@@ -35,8 +35,6 @@ from tests.sim.site.steps import CURRENT, changing, step
 if TYPE_CHECKING:
     from tests.sim.site.story import SiteSim
 
-__all__ = ["SimMachine", "SimSite"]
-
 TICK_S = 0.25
 """Slow ticks and heartbeats make the long waits of a procedure cheap."""
 HEARTBEAT_S = 2.0

@@ -10,8 +10,6 @@ from nokv.local import changes
 from nokv.local.promote import run
 from tests.sim.control.mutants import Patch
 
-__all__ = ["SITE_MUTANTS"]
-
 
 def _switched_off_early(_empty_store: Any) -> Any:
     """Report that a machine has left as soon as its departure is recorded, before its replicas have been copied."""

@@ -33,8 +33,6 @@ from tests.sim.values import Violation
 if TYPE_CHECKING:
     from tests.sim.site.story import SiteSim
 
-__all__ = ["SimHost"]
-
 SOURCE_ID = 100
 ADDRESS = "source:20160"
 

@@ -16,8 +16,6 @@ from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.host import Life
 
-__all__ = ["CURRENT", "Interrupt", "Steps", "changing", "step"]
-
 READS = frozenset(
     {
         *("ExecutionStatus", "Expiries", "RangeChecksum", "ReachStore", "RegionDigest", "RegionStatus", "Stats"),

@@ -72,8 +72,6 @@ from tests.sim.site.source import SimHost
 from tests.sim.site.steps import CURRENT, Interrupt, Steps
 from tests.sim.values import Violation
 
-__all__ = ["SiteSim"]
-
 Command = Callable[[Admin], Awaitable[object]]
 
 EPISODES = (

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import nokv
 
-__all__ = ["importers", "obstacles", "split"]
-
 _IMPORT = re.compile(r"\nfrom (nokv[\w.]*) import (\([^)]*\)|.*)")
 _CONSTANT = re.compile(r"\b_?[A-Z][A-Z0-9_]+\b")
 

@@ -12,8 +12,6 @@ from nokv.rpc.certificates import CA_DAYS, IDENTITY_DAYS, init_ca
 from nokv.rpc.certificates import issue as issue_certificate
 from nokv.rpc.roles import Role
 
-__all__ = ["cert"]
-
 COMMANDS = {
     "init": (".cluster.cert:init", "Create a certificate authority in the directory CA."),
     "issue": (".cluster.cert:issue", "Issue a certificate into CA/NAME, for use as --tls-dir."),

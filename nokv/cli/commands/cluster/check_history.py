@@ -4,8 +4,6 @@ import click
 
 from nokv.cli.output import counted, emit, output_option
 
-__all__ = ["check_history"]
-
 
 @click.command("check-history")
 @click.argument("file", type=click.Path(allow_dash=True))

@@ -7,8 +7,6 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
 from nokv.local.topology import check_processes, load_topology
 
-__all__ = ["check", "config", "show"]
-
 COMMANDS = {
     "check": (".cluster.config:check", "Validate a topology file."),
     "show": (".cluster.config:show", "Print it with all defaults filled in."),

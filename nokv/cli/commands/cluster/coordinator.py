@@ -8,8 +8,6 @@ from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import coordinators_of, current_admin, db_option, tls_option
 from nokv.errors import UsageError
 
-__all__ = ["status"]
-
 
 @click.command()
 @db_option("directory", "coordinator")

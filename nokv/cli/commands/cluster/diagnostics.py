@@ -46,8 +46,6 @@ from nokv.errors import NotSupported
 if TYPE_CHECKING:
     from nokv.admin.maintenance.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
 
-__all__ = ["blockers", "elections", "hot", "release", "slow"]
-
 KEY_CHARS_MAX = 60
 HOT_KEYS_MAX = 1000
 """`hot` ranks at most this many keys of each kind."""

@@ -13,8 +13,6 @@ from nokv.local.processes import sigterm_is_interrupt
 if TYPE_CHECKING:
     from nokv.local.reports import DrillReport
 
-__all__ = ["drill"]
-
 
 @click.command()
 @click.argument("fault", type=click.Choice(list(FAULTS)))

@@ -13,8 +13,6 @@ from nokv.errors import NotFound, Unavailable, UsageError
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import Execution, RegionRow, TopologyRow
 
-__all__ = ["execution"]
-
 NOTHING_WAITS = "nothing is waiting"
 
 

@@ -49,8 +49,6 @@ from nokv.server.systemd import notify, reporting_failure
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus, EtcdStatus, ProcessRow
 
-__all__ = ["cluster", "dir_option", "status_text"]
-
 COMMANDS = {
     "init": (".cluster.site:init", "Prepare a folder for each machine of a cluster."),
     "up": (".cluster.local:up", "Create and start a cluster, or start its stopped processes."),

@@ -7,8 +7,6 @@ import click
 from nokv.cli.output import bound, emit, limit_option, note_more, output_option, table
 from nokv.cli.target import cluster_options, current_tls_dir
 
-__all__ = ["locks"]
-
 
 @click.command()
 @cluster_options

@@ -14,8 +14,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.machine import check_owner
 from nokv.rpc.folder import MEMBERS_FILE, SITE_FILE, Members, write_members
 
-__all__ = ["install", "reset"]
-
 
 @click.command()
 @dir_option

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from nokv.admin.maintenance.lost_regions import RegionsRecovered
     from nokv.local.recovery import MachineRecovered
 
-__all__ = ["recover"]
-
 
 @click.command()
 @dir_option

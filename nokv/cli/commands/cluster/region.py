@@ -17,8 +17,6 @@ from nokv.errors import NotFound, UsageError
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import Check, RegionRow
 
-__all__ = ["check", "merge", "move", "region", "replicate", "show", "split"]
-
 COMMANDS = {
     "list": (".cluster.routes:regions", "Alias of `nokv regions`."),
     "show": (".cluster.region:show", "Show a region's range, size, load and replicas."),

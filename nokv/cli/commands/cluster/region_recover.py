@@ -21,8 +21,6 @@ from nokv.rpc.region import region_name
 if TYPE_CHECKING:
     from nokv.admin.maintenance.lost_regions import RegionGoal, RegionsRecovered
 
-__all__ = ["recover"]
-
 _WARNING = "Continue only if no majority can come back."
 _EMPTY_WARNING = "Continue only if no disk with these keys is left. A store that returns with them will delete them."
 

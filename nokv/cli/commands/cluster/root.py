@@ -22,8 +22,6 @@ from nokv.cli.output import counted, emit, emit_rows, limited, output_option, ra
 from nokv.cli.target import coordinators_of, current_admin, db_option, load_cluster, tls_option
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
 
-__all__ = ["root", "root_options"]
-
 ROUTINE_KINDS = ("lease-renewed", "allocator-fenced", "holds-announced")
 """The events that a healthy coordinator writes all the time. `log` folds them, because they would hide the others."""
 

@@ -11,8 +11,6 @@ from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import POSITIVE, current_admin, current_folder, parse_peers
 from nokv.errors import UsageError
 
-__all__ = ["add", "list_", "member", "remove", "replace"]
-
 COMMANDS = {
     "list": (".cluster.root_member:list_", "List the members with their roles and log positions."),
     "add": (".cluster.root_member:add", "Add a member."),

@@ -15,8 +15,6 @@ from nokv.env.paths import exists
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRecovery
 
-__all__ = ["recover"]
-
 
 @click.command()
 @click.option(

@@ -13,8 +13,6 @@ from nokv.errors import RetryError, Unavailable
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import PeerRow, RegionRow, Regions
 
-__all__ = ["peer_text", "regions", "regions_text"]
-
 
 @click.command()
 @target_options

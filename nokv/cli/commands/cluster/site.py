@@ -16,8 +16,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, site_locked, write_site
 from nokv.rpc.roles import Role
 
-__all__ = ["init"]
-
 CLIENTS = {Role.WRITER: "your programs", Role.ADMIN: "administrators"}
 
 

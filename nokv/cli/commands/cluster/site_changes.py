@@ -18,8 +18,6 @@ from nokv.local.host import LocalSite, folder_admin
 from nokv.local.site import parse_machine
 from nokv.rpc.folder import SITE_FILE
 
-__all__ = ["add", "remove", "replace"]
-
 MACHINE = "HOST[,zone=NAME][,advertise=HOST]"
 
 site_argument = click.argument("directory", metavar="SITE", type=click.Path())

@@ -15,18 +15,6 @@ if TYPE_CHECKING:
     from nokv.admin.maintenance.repair import Goal
     from nokv.admin.maintenance.reports import Drain, OperationRow, Repaired, Stores
 
-__all__ = [
-    "drain",
-    "operations_text",
-    "progress_wait_option",
-    "remove",
-    "replace",
-    "replicas_option",
-    "run_repair",
-    "store",
-    "stores",
-]
-
 COMMANDS = {
     "list": (".cluster.stores:stores", "Alias of `nokv stores`."),
     "drain": (".cluster.stores:drain", "Move a store's replicas to other stores."),

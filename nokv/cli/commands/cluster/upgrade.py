@@ -16,8 +16,6 @@ from nokv.cluster.control import NEWEST_FORMAT, PREVIOUS_RELEASE
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import UpgradeStatus
 
-__all__ = ["upgrade"]
-
 COMMANDS = {
     "status": (".cluster.upgrade:status", "Show each process's release and the cluster's format."),
     "prepare": (".cluster.upgrade:prepare", "Make it safe to restart one process."),

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from nokv.backup.listing import Backup
     from nokv.backup.storage import Storage
 
-__all__ = ["backup", "create", "digest", "keygen", "list_", "mark", "metrics", "prune", "rekey", "restore", "verify"]
-
 
 COMMANDS = {
     "create": (".data.backup:create", "Back up a directory or a running cluster."),

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from nokv.backup.follow import Follower
     from nokv.backup.storage import Storage
 
-__all__ = ["follow"]
-
 
 @click.command()
 @repository_argument

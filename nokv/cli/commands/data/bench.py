@@ -22,8 +22,6 @@ from nokv.errors import PreconditionFailed, UsageError
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["bench"]
-
 BATCH_KEYS = 1000
 SYNCED_PUTS = 200
 SEED = 1

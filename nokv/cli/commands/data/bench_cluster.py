@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from nokv.env.stopwatch import Passed
     from nokv.rpc.tls import Tls
 
-__all__ = ["bench_cluster"]
-
 PREFIX = b"nokv-bench/"
 OPERATIONS = ("put", "get")
 TIMEOUT_S = 30.0

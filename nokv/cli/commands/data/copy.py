@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from nokv.backup.endpoints import Endpoint
     from nokv.backup.transfer.bulk import BulkRows
 
-__all__ = ["copy"]
-
 
 @dataclass(slots=True, frozen=True)
 class _Options:

@@ -19,8 +19,6 @@ from nokv.cli.streams import output_descriptor
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.errors import NoKVError, PreconditionFailed
 
-__all__ = ["edit"]
-
 
 @click.command()
 @click.argument("key")

@@ -12,8 +12,6 @@ from nokv.cli.selection import locate
 from nokv.cli.target import Target, current_admin, target_options
 from nokv.engine.tools.explain import ExplainedStep, Lookup
 
-__all__ = ["explain", "get"]
-
 KIND_DELETE = 0
 """The kind of an entry of the engine that records a delete."""
 

@@ -17,8 +17,6 @@ from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.engine.directory.privacy import is_private
 from nokv.errors import UsageError
 
-__all__ = ["export"]
-
 
 @click.command()
 @click.argument("file", type=click.Path(allow_dash=True))

@@ -12,8 +12,6 @@ from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.errors import UsageError
 
-__all__ = ["create", "drop", "family"]
-
 COMMANDS = {
     "create": (".data.family:create", "Create an empty column family."),
     "drop": (".data.family:drop", "Delete a column family with all its keys."),

@@ -52,8 +52,6 @@ from nokv.cli.words import readable
 from nokv.cluster.keytext import is_text, owner_of
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
-
 PRINTED_ROWS, PRINTED_BYTES = 1000, 64 << 10
 """A listing is written to a pipe or a file in pages, each of which ends at one of these limits."""
 

@@ -10,8 +10,6 @@ from nokv.cli.output import note, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.local.cluster import LocalCluster
 
-__all__ = ["restore"]
-
 
 @click.command()
 @click.argument("repository")

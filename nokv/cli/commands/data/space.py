@@ -19,8 +19,6 @@ from nokv.cli.usage import FamilyUsage, estimate, largest_prefixes, refine, scan
 from nokv.cluster.keytext import typed_text
 from nokv.errors import NotSupported
 
-__all__ = ["du", "families"]
-
 BAR_WIDTH = 20
 FRAME_LINES = 5
 """The lines of the screen for the command, the table's head, its total, the note on estimates and the next prompt."""

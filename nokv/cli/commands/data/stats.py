@@ -14,8 +14,6 @@ from nokv.errors import Unavailable, UsageError
 if TYPE_CHECKING:
     from nokv.local.cluster import ProcessRecord
 
-__all__ = ["stats"]
-
 
 @click.command()
 @db_option("workdir", "directory", "coordinator", unless=("expvar",))

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus
     from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
-__all__ = ["cluster_view", "health_text", "status"]
-
 
 @click.command()
 @database_options

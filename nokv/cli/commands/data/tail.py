@@ -18,8 +18,6 @@ from nokv.cli.theme import paint
 from nokv.cli.words import readable
 from nokv.errors import FellBehind
 
-__all__ = ["tail"]
-
 VALUE_BYTES_MAX = 200
 """A terminal shows this much of each value."""
 

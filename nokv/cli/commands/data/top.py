@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RegionRow, StoreRow
     from nokv.local.reports import ClusterStatus
 
-__all__ = ["top"]
-
 REGIONS_MAX = 50
 EVENTS_MAX = 4
 

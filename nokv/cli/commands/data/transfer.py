@@ -66,8 +66,6 @@ from nokv.errors import NotFound, PreconditionFailed, UsageError
 if TYPE_CHECKING:
     from nokv.api import Reader
 
-__all__ = ["import_", "reading"]
-
 SKIPPED_FILES_SHOWN = 5
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
 

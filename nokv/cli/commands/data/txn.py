@@ -21,8 +21,6 @@ from nokv.cli.words import Token, commands_of, require_closed, words_of
 from nokv.env.text import decode_text
 from nokv.errors import PreconditionFailed, UsageError
 
-__all__ = ["txn"]
-
 STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", "absent": "KEY"}
 """The arguments of each action."""
 CHECKED_PUTS_MAX = 50

@@ -13,8 +13,6 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from nokv.engine.tools.reports import EntryRow, ManifestReport, RecordCounts, RecordRow, TableReport, ValueRow
 
-__all__ = ["blob", "manifest", "sst", "wal"]
-
 DETAILS = ("sequence", "operations", "group", "entries", "reason", "expected", "found")
 """The optional fields of a log record, which its line shows as name=value."""
 KEY_CHARACTERS = 40

@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from nokv.admin.promotion.rollout import RolloutLog
     from nokv.local.cluster import LocalCluster
 
-__all__ = ["migrate"]
-
 COMMANDS = {
     "run": (".directory.migrate_run:run", "Promote a directory, here or into a running cluster."),
     "plan": (".directory.migrate:plan", "Check whether a directory can be promoted."),

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from nokv.backup.cluster import ClusterReader
     from nokv.backup.stopped_store import StoreReader
 
-__all__ = ["collapse", "rollback"]
-
 HAS_ALL_WRITES = "no other store had a vote, so this is every write that the cluster has acknowledged"
 MAY_LACK_WRITES = (
     "warning: the cluster may have had newer writes, which only its other stores have. If it still runs, collapse the "

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from nokv.admin.promotion.plan import Plan
     from nokv.local.cluster import LocalCluster
 
-__all__ = ["grow", "guide"]
-
 REPLICAS = click.IntRange(1, 9)
 
 

@@ -28,8 +28,6 @@ from nokv.local.promote.ports import Destination
 from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 
-__all__ = ["run"]
-
 # The options that need --to, and those that it excludes.
 WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen", "tls_dir")
 WITHOUT_TO = ("meta_roots", "foreground", "no_tls")

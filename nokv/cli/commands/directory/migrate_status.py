@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from nokv.admin.promotion.live_view import ClusterView
     from nokv.admin.promotion.status import Status
 
-__all__ = ["report", "status"]
-
 status_options = combined(
     db_option("workdir", "directory", "coordinator"),
     click.option("--region", "region_id", type=POSITIVE, help="The region to query.  [default: that of the directory]"),

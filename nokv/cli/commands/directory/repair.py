@@ -14,8 +14,6 @@ from nokv.cli.progress import ProgressLine
 from nokv.cli.target import workdir_option
 from nokv.errors import Corruption
 
-__all__ = ["check", "repair"]
-
 
 @click.command()
 @workdir_option

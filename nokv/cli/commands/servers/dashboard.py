@@ -23,8 +23,6 @@ from nokv.server.options import DaemonOptions, tls_of
 if TYPE_CHECKING:
     from nokv.dashboard.server import DashboardConfig
 
-__all__ = ["dashboard"]
-
 
 @configurable("dashboard")
 @click.command()

@@ -17,8 +17,6 @@ from nokv.server.options import DaemonOptions, tls_of
 if TYPE_CHECKING:
     from nokv.api.protocols import AsyncStore
 
-__all__ = ["grpc", "open_store"]
-
 CLUSTER_TIMEOUT_S = 15.0
 DIRECTORY_THREADS = 32
 """This many writes to a directory can wait for the same sync."""

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from nokv.rpc.tls import Tls
     from nokv.server.options import DaemonOptions
 
-__all__ = ["etcd"]
-
 COMMANDS = {
     "import": (".servers.etcd_files:import_", "Create a member's directory from an etcd snapshot."),
     "export": (".servers.etcd_files:export", "Write a stopped member's data as an etcd snapshot."),

@@ -9,8 +9,6 @@ import click
 from nokv.cli.output import emit, output_option
 from nokv.errors import Locked, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["export", "import_"]
-
 
 @click.command("import")
 @click.argument("file", type=click.Path(dir_okay=False))

@@ -13,8 +13,6 @@ from typing import Any
 from nokv.api.durations import SECOND_NS, duration_ns
 from nokv.errors import NotSupported, UsageError
 
-__all__ = ["IGNORED", "IMPLEMENTED", "OWN", "REFUSED", "Settings", "gather", "split_flags"]
-
 FILE_BYTES_MAX = 1 << 20
 
 

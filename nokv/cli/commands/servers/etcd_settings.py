@@ -12,8 +12,6 @@ from nokv.gateways.etcd.web_tokens import WebTokens
 from nokv.rpc.tls import Tls, split_address
 from nokv.server.addresses import is_loopback
 
-__all__ = ["ADDRESS_SETTINGS", "configure", "listeners_of", "log_level_of", "tls_of", "urls_of"]
-
 ADDRESS_SETTINGS = (
     "listen-client-urls",
     "listen-client-http-urls",

@@ -9,16 +9,6 @@ import click
 from nokv.cli.options import combined
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
 
-__all__ = [
-    "certificate_options",
-    "insecure_option",
-    "limit_options",
-    "log_level_option",
-    "metrics_option",
-    "mutual_tls_option",
-    "peer_option",
-]
-
 
 def _file_option[F: Callable[..., Any]](flag: str, text: str) -> Callable[[F], F]:
     return click.option(flag, type=click.Path(), help=text)

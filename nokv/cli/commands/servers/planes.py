@@ -51,8 +51,6 @@ if TYPE_CHECKING:
     from nokv.local.topology import Topology
     from nokv.rpc.region import Region
 
-__all__ = ["coordinator", "meta_root", "serve"]
-
 
 Settle = Callable[[str, str | None], DaemonOptions]
 """The function `settle(addr, workdir)` that a server's command receives. See `server_options`."""

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from nokv.rpc.tls import Tls
     from nokv.server.metrics import Page
 
-__all__ = ["coordinator_readiness"]
-
 
 async def coordinator_readiness(server: UpgradingCoordinator, tls: Tls | None, query: str) -> Page:
     """Return status 200, or 503 and one line for each problem."""

@@ -22,8 +22,6 @@ from nokv.server.options import DaemonOptions, tls_of
 if TYPE_CHECKING:
     from nokv.gateways.redis.server.database import Database
 
-__all__ = ["commands", "open_database", "redis"]
-
 KIB = 1 << 10
 MIB = 1 << 20
 TIB = 1 << 40

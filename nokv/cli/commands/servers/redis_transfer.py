@@ -47,8 +47,6 @@ from nokv.gateways.redis.storage.sizes import Quota
 from nokv.gateways.redis.storage.stream import show
 from nokv.server.directory import gateway_directory
 
-__all__ = ["export", "import_"]
-
 SILENCE_S = 60.0
 """Timeout for each reply of a running Redis."""
 NEARLY_FULL = 0.9

@@ -14,8 +14,6 @@ from nokv.cluster.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.cluster.metaroot.server import ServerPorts
 from nokv.errors import MemberRefused, NoKVError
 
-__all__ = ["UpgradingCoordinator"]
-
 RETRY_S = 0.5
 FOUNDING_S = 2.0
 """The meta-roots of a new cluster usually record its format within this time."""

@@ -21,20 +21,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-__all__ = [
-    "NO_FLOOR",
-    "Floor",
-    "Judgement",
-    "LocalMember",
-    "MemberEntry",
-    "Report",
-    "Verdict",
-    "judge",
-    "newest_incarnation",
-    "next_peer_id",
-    "node_of",
-]
-
 NODE_BITS = 40
 """The low bits of a peer id are the node id. The higher bits count how often the node has rejoined."""
 

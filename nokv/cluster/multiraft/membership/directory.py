@@ -14,16 +14,6 @@ from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption, NotSupported
 
-__all__ = [
-    "MEMBER_FILE",
-    "Incarnations",
-    "MemberRecord",
-    "read_incarnations",
-    "read_member",
-    "write_incarnations",
-    "write_member",
-]
-
 MEMBER_FILE = "root/MEMBER.json"
 HOME_FILE = "root/HOME.json"
 """A file that directories of releases up to 0.3.0 have. It is not read."""

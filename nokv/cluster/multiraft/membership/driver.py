@@ -36,8 +36,6 @@ from nokv.cluster.multiraft.membership.directory import (
 from nokv.env.ports import Files
 from nokv.errors import MemberRefused
 
-__all__ = ["ANNOUNCE_S", "ASK_S", "Member", "MembershipDriver", "random_id"]
-
 log = logging.getLogger("nokv.multiraft")
 
 ASK_S = 1.0

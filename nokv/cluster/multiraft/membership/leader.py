@@ -11,8 +11,6 @@ from nokv.cluster.raft.confchange import ConfChangeKind, SingleChange
 from nokv.cluster.raft.progress import Progress, ProgressState
 from nokv.cluster.raft.types import ConfState
 
-__all__ = ["BEHIND_MAX", "has_caught_up", "needed_changes", "promotable", "successor"]
-
 BEHIND_MAX = 100
 """A peer has caught up if it lacks at most this many committed entries. In a busy group it always lacks a few."""
 

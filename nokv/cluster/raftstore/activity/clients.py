@@ -6,8 +6,6 @@ from nokv._ext.cluster.lockclients import LockClients
 from nokv.cluster.mvcc.requests import Heartbeat, LockRanges, Prewrite, StepGroup
 from nokv.cluster.raftstore.activity.sample import KEY_BYTES_MAX
 
-__all__ = ["WatchClients", "WatchedRange", "lock_clients"]
-
 TRANSACTIONS_MAX = 32_768
 """A transaction is forgotten after this many later ones have taken locks, unless it sends a heartbeat."""
 RANGES_MAX = 8192

@@ -21,8 +21,6 @@ from nokv.cluster.raftstore.request import KvRequest, ReadRequest
 from nokv.env import Clock
 from nokv.errors import Busy, NoKVError
 
-__all__ = ["RequestActivity", "SlowRequest"]
-
 SLOW_REQUESTS_MAX = 256
 """Maximum number of slow requests that are kept. The oldest one is dropped first."""
 SAMPLES_MAX = 4

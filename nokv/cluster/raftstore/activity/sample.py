@@ -16,8 +16,6 @@ from nokv.cluster.mvcc.steps import Outcome
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest, StepRequest
 from nokv.errors import KeyLocked
 
-__all__ = ["KEY_BYTES_MAX", "BusyKey", "ClientWork", "KeyCounts", "KeySample", "step_of"]
-
 KEY_BYTES_MAX = 1024
 """Longer keys are cut to this size."""
 COUNTED_MAX = 8192

@@ -28,8 +28,6 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import MemberRefused, ReadOnly, Unavailable, WrongCluster
 from nokv.rpc.region import Region, StoreState
 
-__all__ = ["StoreIdClaim"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 _AWAITS_CONVERSION = (

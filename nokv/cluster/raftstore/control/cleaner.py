@@ -17,8 +17,6 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.errors import NoKVError
 from nokv.rpc.region import Region
 
-__all__ = ["OutdatedCleaner"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 PAUSE_TICKS_MIN = 2

@@ -21,8 +21,6 @@ from nokv.cluster.raftstore.tasks import next_period
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import NoKVError
 
-__all__ = ["CutOffLeaders", "hand_over_all"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 SILENT_HEARTBEATS = 3

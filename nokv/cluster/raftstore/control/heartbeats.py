@@ -25,8 +25,6 @@ from nokv.cluster.timestamps import compose
 from nokv.errors import MemberRefused, NoKVError
 from nokv.rpc.region import Store
 
-__all__ = ["Heartbeats"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 MISSED_MAX = 5

@@ -31,8 +31,6 @@ from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.region import Store
 
-__all__ = ["ControlLink"]
-
 
 class ControlLink:
     """A store's connection to the control plane. `refused` is called if another process owns the store id."""

@@ -20,8 +20,6 @@ from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.errors import NoKVError
 from nokv.rpc.region import Region, Store, StoreState
 
-__all__ = ["RegionOffers"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 PAUSE_S = 5.0

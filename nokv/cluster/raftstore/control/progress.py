@@ -23,8 +23,6 @@ from nokv.cluster.raftstore.topology.snapshots import RegionSnapshots
 from nokv.errors import NoKVError
 from nokv.rpc.region import Region
 
-__all__ = ["CatchUpMonitor"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0

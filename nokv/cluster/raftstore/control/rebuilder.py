@@ -26,8 +26,6 @@ from nokv.cluster.raftstore.tasks import next_period
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
 from nokv.rpc.region import Peer, PeerRole, Region
 
-__all__ = ["ReplicaRebuilder"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 PAUSE_S = 0.5

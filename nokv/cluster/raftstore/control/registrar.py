@@ -20,8 +20,6 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import MemberRefused, NoKVError, WrongCluster
 from nokv.rpc.cluster import ClusterId
 
-__all__ = ["Registrar"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 FIRST_WAIT_S = 1.0

@@ -15,8 +15,6 @@ from nokv.cluster.raftstore.hosting.loads import IDLE, RegionLoad
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.rpc.region import Region
 
-__all__ = ["PER_HEARTBEAT", "LeaderReports"]
-
 PER_HEARTBEAT = 1_000
 """Maximum number of reports in one message. A second message is sent only if more regions than this have changed."""
 REPEATED_WITHIN = 300

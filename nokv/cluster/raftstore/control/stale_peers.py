@@ -28,8 +28,6 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.cluster.raftstore.topology.new_replicas import NewReplicas
 from nokv.errors import NoKVError
 
-__all__ = ["StalePeerChecker"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 LEADERLESS_TICKS_MAX = 30

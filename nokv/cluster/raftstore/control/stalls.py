@@ -13,8 +13,6 @@ from nokv.rpc.callers import Dial, dial_with
 from nokv.rpc.tls import Tls
 from nokv.server.stalls import report_while_disk_hangs
 
-__all__ = ["report_stall", "reporter_command"]
-
 
 def report_stall(coordinators: Sequence[str], dial: Dial, store_id: int, detail: str) -> None:
     """Send one report on new connections. A failure is not logged, because the log may be on a disk that hangs."""

@@ -8,8 +8,6 @@ from nokv.cluster.mvcc.ranges import RangeDeletes
 from nokv.cluster.mvcc.view import FAMILY_DEFAULT, ReadView
 from nokv.errors import Corruption
 
-__all__ = ["range_deletes", "value_of"]
-
 
 def value_of(view: ReadView, key: bytes, record: bytes) -> bytes | None:
     """Return the value that a commit record has put, or None if it is a delete."""

@@ -17,8 +17,6 @@ from nokv.cluster.mvcc.promoted import Segment
 from nokv.cluster.mvcc.view import RegionView
 from nokv.engine.db import DB
 
-__all__ = ["Checksum", "ChecksumPage", "ChecksumReader"]
-
 PAGE_BYTES = 16 << 20
 
 

@@ -25,8 +25,6 @@ from nokv.cluster.keyspace import KeyRange
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL
 from nokv.engine.db import DB
 
-__all__ = ["CommitIndex", "Fill", "IndexedRange", "delete_index", "stored_indexes"]
-
 FILL_ENTRIES = 200_000
 """One slice of a fill reads at most this many stored versions."""
 FILL_BYTES = 256 << 10

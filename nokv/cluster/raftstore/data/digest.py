@@ -12,8 +12,6 @@ from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.timestamps import physical_ms
 from nokv.rpc.region import Region
 
-__all__ = ["RegionDigest", "region_digest"]
-
 _PAGE_BYTES = 128 << 10
 """A page is read under the GIL, for which the store's event loop waits."""
 

@@ -15,8 +15,6 @@ from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.engine.handles import Snapshot
 
-__all__ = ["expiries"]
-
 ROWS_MAX = 50_000
 """Maximum number of records that one call reads of each promoted family, and of the commit records."""
 FOUND_MAX = 5_000

@@ -40,16 +40,6 @@ from nokv.engine.db import DB
 from nokv.errors import Corruption
 from nokv.rpc.region import Region
 
-__all__ = [
-    "OutdatedChange",
-    "OutdatedRange",
-    "OutdatedRanges",
-    "decode_outdated",
-    "encode_outdated",
-    "key_ranges",
-    "without",
-]
-
 _KIND_OUTDATED = 33
 _HEAD = struct.Struct("<QBI")  # collected_ts, counts_versions, and the size of the descriptor's record
 

@@ -29,8 +29,6 @@ from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.rpc.region import Peer, Region, RegionState
 
-__all__ = ["Gaps", "RemovedReplicas"]
-
 
 class RemovedReplicas:
     """The tombstones of a store's replicas, and the ranges whose data is still to be deleted."""

@@ -23,8 +23,6 @@ from nokv.errors import KeyLocked
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-__all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "run_scan", "wants_versions"]
-
 REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16  # the flags of a scan (_ext/cluster/command.pxd)
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""

@@ -19,8 +19,6 @@ from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import Region
 
-__all__ = ["RegionSize", "middle_key", "region_size", "unflushed_size", "user_key"]
-
 GROUP_BYTES = 8
 """An encoded key consists of groups of this size. Each is followed by a byte that is 0xFF minus its padding."""
 PIECES = 64

@@ -25,8 +25,6 @@ from nokv.env import Files
 from nokv.errors import Corruption
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
-__all__ = ["MANIFEST_NAME", "SnapshotFile", "SnapshotManifest", "decode_manifest", "encode_manifest", "export_region"]
-
 MANIFEST_NAME = "manifest.json"
 MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
 """The first bytes of a manifest of format 1, by which a folder is recognised as a snapshot."""

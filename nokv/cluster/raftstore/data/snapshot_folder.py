@@ -10,8 +10,6 @@ from nokv.engine.directory.contents import remove_copies
 from nokv.env import Files
 from nokv.env.ownership import PARTIAL
 
-__all__ = ["SnapshotFolder"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 Background = Callable[[Callable[[], None], Callable[[object, BaseException | None], None]], object]

@@ -13,16 +13,6 @@ from nokv.cluster.raftstore.meta.localmeta import decode_record, encode_record, 
 from nokv.errors import Corruption
 from nokv.rpc.region import Region
 
-__all__ = [
-    "EngineRange",
-    "decode_promoted",
-    "promoted_data",
-    "promoted_families",
-    "promoted_record",
-    "region_ranges",
-    "region_view",
-]
-
 EngineRange = tuple[str, bytes | None, bytes | None]
 """(engine family, start, end), where None means no bound."""
 

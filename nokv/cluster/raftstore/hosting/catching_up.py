@@ -9,8 +9,6 @@ from collections.abc import Iterable
 
 from nokv.cluster.raftstore.replica.peer import StorePeer
 
-__all__ = ["CatchingUp"]
-
 CHECKS_PER_TICK = 64
 ASK_AGAIN_TICKS = 20
 """A question or its answer may be lost, so it is repeated after this many ticks."""

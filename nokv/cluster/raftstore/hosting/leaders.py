@@ -9,8 +9,6 @@ import logging
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.env import Clock
 
-__all__ = ["Leaders"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 HANDED_OVER_NS = 300_000_000

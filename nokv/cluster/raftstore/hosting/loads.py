@@ -10,8 +10,6 @@ from typing import NamedTuple
 from nokv.cluster.multiraft.host import MultiRaftHost
 from nokv.cluster.raftstore.hosting.leaders import Leaders
 
-__all__ = ["IDLE", "ProcessorUse", "RegionLoad", "RegionLoads", "rate_to_report"]
-
 SAMPLE_NS = 500_000_000
 """The use of the processor is measured over at least this time, however often heartbeats are sent."""
 CHECK_TICKS = 20

@@ -14,8 +14,6 @@ from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.cluster.raftstore.replica.peer import StorePeer
 
-__all__ = ["cut_logs", "logs_need_flush"]
-
 OUTAGE_SHARE = 0.25
 """The part of `logs_bytes_max` that members that are away may take. The rest is for those that are catching up."""
 

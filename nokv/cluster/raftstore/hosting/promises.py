@@ -11,8 +11,6 @@ from collections.abc import Callable
 from nokv.cluster.raft import RaftConfig, ReadMode
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 
-__all__ = ["VotePromises"]
-
 
 class VotePromises:
     def __init__(self, meta: LocalMeta, clock: Callable[[], int], promise_ns: int) -> None:

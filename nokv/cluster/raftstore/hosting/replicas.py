@@ -42,8 +42,6 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import Corruption
 from nokv.rpc.region import Region, RegionState
 
-__all__ = ["HostingListener", "Replicas"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 HELD_FAST_TICKS_MAX = 10

@@ -17,8 +17,6 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import EpochNotMatch, KeyNotInRegion, NotLeader, RegionNotFound, StoreNotMatch
 from nokv.rpc.region import Region
 
-__all__ = ["Epoch", "Router"]
-
 DESCENDANTS_MAX = 64
 """Maximum number of child regions that an error lists for a caller whose route is from before some splits."""
 

@@ -8,8 +8,6 @@ from nokv.cluster.raftstore.runtime import Background
 from nokv.engine.db import DB
 from nokv.rpc.region import Region
 
-__all__ = ["RegionSizes"]
-
 NOTHING = RegionSize()
 CHECK_TICKS = 50
 """A round of measurements begins once in this many ticks."""

@@ -62,8 +62,6 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.watch.watchers import Watchers
 from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotLeader, StoreNotMatch, UsageError
 
-__all__ = ["Admission", "undecoded"]
-
 STEP_BYTES_MAX = 16 << 20
 # Module globals are faster to look up than enum members, and every request needs these.
 _READ, _WRITE, _ACCEPTED = AdmissionKind.READ, AdmissionKind.WRITE, AdmissionOutcome.ACCEPTED

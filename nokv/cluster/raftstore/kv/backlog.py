@@ -15,8 +15,6 @@ from nokv.cluster.mvcc.requests import only_finishes
 from nokv.cluster.raftstore.request import Reply, ReplyStream, StepRequest, WriteRequest, WriteState
 from nokv.errors import Busy, NoKVError
 
-__all__ = ["WriteBacklog"]
-
 BUSY_NS = 100_000_000
 """The writes under way should keep the store busy for this long. Waiting for a disk or a follower does not count."""
 COMMIT_NS = 1_000_000_000

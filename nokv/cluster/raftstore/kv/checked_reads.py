@@ -29,8 +29,6 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import KeyLocked
 
-__all__ = ["CheckedReads", "RegionRead"]
-
 _READ, _ACCEPTED, _SAFE = AdmissionKind.READ, AdmissionOutcome.ACCEPTED, ReadMode.SAFE
 LOAD_WAIT_S = 0.05
 """Maximum time for which a read waits here for the disk. It may carry the gets of other callers, which need no disk."""

@@ -30,8 +30,6 @@ from nokv.cluster.raftstore.request import KvRequest, ReplyStream, StepRequest, 
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Busy, Claimed, NoKVError
 
-__all__ = ["StoreClaims"]
-
 PLACES_MAX = 16_384
 """Maximum number of claims and waiting writes. A further one is refused with Busy."""
 SWEEP_S = 0.1

@@ -36,8 +36,6 @@ from nokv.errors import NoKVError
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-__all__ = ["SpanningRead"]
-
 NOT_READ = 0
 """The result for a key that the client must read again."""
 _KNOWN = b"known"

@@ -18,8 +18,6 @@ from nokv.cluster.raftstore.locks.cleanup import CommitCleanup, LocalCommit, Pig
 from nokv.cluster.raftstore.request import KvRequest, StepRequest, WriteState
 from nokv.errors import Corruption, Indeterminate, NoKVError
 
-__all__ = ["SpanningSteps"]
-
 UNSURE = 0
 """The result of a step whose outcome is unknown. A step that certainly had no effect has the result None."""
 

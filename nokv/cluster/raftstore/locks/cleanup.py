@@ -22,8 +22,6 @@ from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest, Reply, StepRequest, WriteRequest
 from nokv.errors import NoKVError
 
-__all__ = ["CommitCleanup", "LocalCommit", "Piggyback", "SendStep"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 SendStep = Callable[[Step], Awaitable[Answer]]

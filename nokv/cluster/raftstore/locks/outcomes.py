@@ -27,8 +27,6 @@ from nokv.engine.db import DB
 from nokv.errors import NoKVError
 from nokv.rpc.region import Region
 
-__all__ = ["OutcomeCollector"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 ROUND_S = 15.0

@@ -16,8 +16,6 @@ from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.cluster.raftstore.tasks import next_period
 from nokv.errors import NoKVError
 
-__all__ = ["FinishLock", "LockReaper"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 FinishLock = Callable[[bytes, Lock, int], Awaitable[int]]

@@ -18,20 +18,6 @@ from nokv.cluster.raftstore.meta.localmeta import (
 )
 from nokv.errors import Corruption
 
-__all__ = [
-    "collected_key",
-    "collected_records",
-    "decode_collected",
-    "decode_kept",
-    "encode_collected",
-    "encode_kept",
-    "has_kept",
-    "kept_key",
-    "read_collected",
-    "read_kept",
-    "removed_records",
-]
-
 _KIND_COLLECTED = 16
 _KIND_KEPT = 32
 _TIMESTAMP = struct.Struct("<Q")

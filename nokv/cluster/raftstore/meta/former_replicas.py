@@ -14,8 +14,6 @@ from nokv.cluster.raftstore.plans.merge import Frozen
 from nokv.cluster.raftstore.plans.rebuild import LostReplica
 from nokv.rpc.region import Region
 
-__all__ = ["LostReplicas", "MergedRegions"]
-
 LISTED_MERGES_MAX = 64
 """Maximum number of earlier merges that a snapshot lists."""
 

@@ -33,23 +33,6 @@ from nokv.pb import meta_pb2, root_pb2
 from nokv.rpc.region import Region, RegionEpoch, RegionState
 from nokv.rpc.region_wire import region_from_pb, region_to_pb
 
-__all__ = [
-    "FAMILY_LOCAL",
-    "RAFT_INIT_INDEX",
-    "RAFT_INIT_TERM",
-    "ApplyState",
-    "LocalMeta",
-    "StoreIdent",
-    "applied_key",
-    "counts_versions",
-    "decode_number",
-    "decode_record",
-    "encode_number",
-    "encode_record",
-    "stored_record",
-    "versions_record",
-]
-
 FAMILY_LOCAL = "local"
 RAFT_INIT_INDEX, RAFT_INIT_TERM = 10, 5
 """The log of a new region starts as if a snapshot at this index and term had been installed (TiKV's convention).

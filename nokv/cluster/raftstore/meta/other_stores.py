@@ -9,8 +9,6 @@ from collections.abc import Callable
 
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 
-__all__ = ["OtherStores"]
-
 
 class OtherStores:
     """The addresses and incarnations of the other stores. `store_id` and `address` are those of this store."""

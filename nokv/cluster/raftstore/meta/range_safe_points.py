@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from nokv.cluster.control import RangeHistory, RangeSafePoints
 from nokv.cluster.keyspace import intersection
 
-__all__ = ["KEPT_BYTES_MAX", "divide", "from_pieces", "highest_in", "lowest_in"]
-
 KEPT_BYTES_MAX = 256 << 10
 """A replica keeps no more range safe points than fit into this size. Watchers of the others may get FellBehind."""
 _RANGE_BYTES = 16  # the stored size of a range, without its two bounds

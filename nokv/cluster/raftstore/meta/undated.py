@@ -8,8 +8,6 @@ argument.
 
 from nokv.cluster.mvcc import TS_MAX
 
-__all__ = ["CLOSE_ID", "OPEN_ID", "SPANS_MAX", "Spans", "after_marker", "covers", "is_open", "joined", "within"]
-
 Spans = tuple[tuple[int, int], ...]
 """Disjoint ranges (low, high] in rising order. The last one is open if its `high` is TS_MAX."""
 

@@ -22,15 +22,6 @@ from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = [
-    "SEED_FAMILIES_KEY",
-    "SEED_KEYS",
-    "check_raft_seed",
-    "init_raft_seed",
-    "read_seed_catalog",
-    "write_seed_catalog",
-]
-
 SEED_TS = 1
 """The timestamp of a seed. Every commit is later."""
 SEED_FAMILIES_KEY = versioned_key(CATALOG_KEY, SEED_TS)

@@ -44,8 +44,6 @@ from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.rpc.region import EPOCH_JUMP, Peer, Region, RegionState
 
-__all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
-
 FAMILY_ID_JUMP = 1 << 22
 """A catalog that is recreated skips this many ids for each recovery, which is more than a cluster uses up."""
 PROBE_BYTES = 64 << 10

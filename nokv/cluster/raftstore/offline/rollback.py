@@ -23,8 +23,6 @@ from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound
 from nokv.rpc.region import Peer, Region
 
-__all__ = ["changed_since_seed", "forget_store"]
-
 _SCRATCH_FAMILY = 1  # for a batch that is never written
 
 

@@ -12,8 +12,6 @@ from typing import Final
 from nokv._ext.cluster.transaction import written_keys
 from nokv.cluster.raftstore.request import ReadRequest, StepRequest, WriteRequest
 
-__all__ = ["NOTED_MIN", "KeyNotes", "load_middle"]
-
 NOTED_MIN = 50
 """Minimum number of sampled keys for choosing a split point."""
 NOTED_MAX = 20_000

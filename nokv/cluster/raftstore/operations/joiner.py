@@ -28,8 +28,6 @@ from nokv.engine.db import DB
 from nokv.errors import Busy, DeadlineExceeded, NoKVError
 from nokv.rpc.region import SMALL_REGION_BYTES, Boundary, Region
 
-__all__ = ["Joiner"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 IDLE_CHECKS, WRITTEN_CHECKS = 10, 3

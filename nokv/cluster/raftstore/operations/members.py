@@ -24,8 +24,6 @@ from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.rpc.region import Peer, PeerRole, Region
 
-__all__ = ["MemberChanges"]
-
 HEARD_POLL_S = 0.1
 
 

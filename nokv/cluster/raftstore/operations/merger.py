@@ -26,8 +26,6 @@ from nokv.env import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed
 from nokv.rpc.region import Region
 
-__all__ = ["Merger"]
-
 LEAD_S = 3.0
 """The time limit for moving the source's leadership to this store."""
 THAW_S = 3.0

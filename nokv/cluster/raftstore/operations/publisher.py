@@ -30,8 +30,6 @@ from nokv.cluster.raftstore.topology.outbox import EventOutbox
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
 from nokv.rpc.region import Region
 
-__all__ = ["CHANGE_TIMEOUT_S", "ON_REQUEST", "EventPublisher"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 CHANGE_TIMEOUT_S = 10.0

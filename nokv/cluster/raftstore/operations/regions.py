@@ -17,8 +17,6 @@ from nokv.cluster.raftstore.store import RegionStore
 from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.errors import NoKVError
 
-__all__ = ["RegionOperations"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 

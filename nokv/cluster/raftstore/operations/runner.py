@@ -14,8 +14,6 @@ from nokv.cluster.raftstore.plans.membership import MembersMissing
 from nokv.env import Clock
 from nokv.errors import Busy, EpochNotMatch, NoKVError, Unavailable
 
-__all__ = ["OperationRunner"]
-
 CHANGES = ("add-learner", "promote", "swap-voters", "remove-peer")
 """The operations that change the members of a region. They finish asynchronously."""
 SEEN_MAX = 4096

@@ -34,8 +34,6 @@ from nokv.engine.db import DB
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
 from nokv.rpc.region import Boundary, Region
 
-__all__ = ["Splitter"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0

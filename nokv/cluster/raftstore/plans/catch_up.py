@@ -33,8 +33,6 @@ from enum import Enum
 from nokv.cluster.raft import RaftSnapshot
 from nokv.rpc.region import Region, RegionEpoch
 
-__all__ = ["CatchUps", "Copy", "CopyState", "Export", "SnapshotRequest"]
-
 UNSENT_MIN = 2
 """This many exports may always wait for one store."""
 UNSENT_MAX = 32

@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from nokv.cluster.keyspace import KeyRange, intersection
 from nokv.rpc.region import Region
 
-__all__ = ["Handover", "confirming_stores", "plan_handovers"]
-
 SAFE_VOTERS = 3
 """With this many voters elsewhere, a region does not need this store's outdated data, even if it once had more."""
 

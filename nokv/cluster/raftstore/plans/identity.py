@@ -25,8 +25,6 @@ from enum import Enum
 from nokv.cluster.control import StoreRecord
 from nokv.rpc.region import Region, RegionEpoch
 
-__all__ = ["StartVerdict", "StoreIdentity", "in_the_way", "judge", "owner_may_live"]
-
 OWNER_SILENT_MS = 8_000
 """An unreachable owner counts as gone when no coordinator has heard from it for this long."""
 

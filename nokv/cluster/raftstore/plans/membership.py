@@ -30,23 +30,6 @@ from nokv.cluster.raft import ConfChange, ConfChangeKind, ConfChangeTransition, 
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.rpc.region import Peer, PeerRole, Region, RegionState
 
-__all__ = [
-    "HEARD_WITHIN_S",
-    "ChangeKind",
-    "MemberProgress",
-    "MembersMissing",
-    "MembershipChange",
-    "check_majority",
-    "decode_change",
-    "encode_change",
-    "plan_addition",
-    "plan_promotion",
-    "plan_removal",
-    "plan_swap",
-    "plan_swap_end",
-    "successor",
-]
-
 
 class ChangeKind(Enum):
     ADD_LEARNER = "add-learner"

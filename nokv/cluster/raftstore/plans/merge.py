@@ -21,23 +21,6 @@ from nokv.cluster.metaroot.events import RegionMergePlanned, merge_id
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.rpc.region import PeerRole, Region, RegionEpoch, RegionState
 
-__all__ = [
-    "AbandonedMergeAction",
-    "Frozen",
-    "MergeEntry",
-    "MergePlan",
-    "MergeStep",
-    "RegionMerge",
-    "abandoned_merge_action",
-    "after_merge",
-    "decode_frozen",
-    "decode_merge_entry",
-    "encode_frozen",
-    "encode_merge_entry",
-    "gone",
-    "has_passed",
-]
-
 
 class MergeStep(IntEnum):
     """The steps of a merge. The values are stored in entries of kind 17."""

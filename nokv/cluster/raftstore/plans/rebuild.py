@@ -25,8 +25,6 @@ from enum import Enum
 
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["LossReason", "LostReplica", "RebuildStep", "is_missed", "next_step", "split_off"]
-
 
 class LossReason(Enum):
     """Why a replica is lost. The numbers are stored on disk, so their meaning must never change."""

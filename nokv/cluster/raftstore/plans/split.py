@@ -15,8 +15,6 @@ from nokv.cluster.raft import ConfState
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
-__all__ = ["RegionSplit", "decode_split", "encode_split", "is_admin", "members_of"]
-
 _ADMIN_BATCH = 17
 _ADMIN_KIND_BYTE = bytes([_ADMIN_BATCH])
 _CODES = {Boundary.AUTOMATIC: (1, 1), Boundary.OPERATOR: (2, 6), Boundary.LOAD: (2, 7)}

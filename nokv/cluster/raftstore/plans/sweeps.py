@@ -22,8 +22,6 @@ from typing import NamedTuple
 
 from nokv.cluster.keyspace import KeyRange
 
-__all__ = ["Section", "SectionSweep", "SweepPlan"]
-
 SECTION_ENTRIES = 50_000
 """A sweep begins a new section after this many entries. Neighbours with less than half as many together are joined."""
 ENTRIES_PER_WRITE = 25

@@ -6,8 +6,6 @@ from nokv.cluster.raftstore.plans.membership import MemberProgress, MembersMissi
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.errors import PreconditionFailed
 
-__all__ = ["hand_over", "members_seen_by", "transfer_leader"]
-
 
 def members_seen_by(leader: StorePeer) -> list[MemberProgress]:
     """Return the progress of each member of the region, as `leader` sees it."""

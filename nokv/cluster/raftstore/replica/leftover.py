@@ -12,8 +12,6 @@ from nokv.engine.db import DB
 from nokv.errors import Corruption, InvariantError
 from nokv.rpc.region import Region
 
-__all__ = ["REPLAY_BYTES", "apply_writes_left", "as_outdated", "log_end"]
-
 REPLAY_BYTES = 4 << 20
 """The entries of a stopped replica are applied in batches of this size."""
 

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 
 from nokv._ext.cluster.command import pack_parts, unpack_part
 
-__all__ = ["BATCH_BYTES_MAX", "NO_BATCH", "PART_BYTES", "WHOLE_BYTES_MAX", "PartJoiner", "cut"]
-
 PART_BYTES = 1 << 20
 WHOLE_BYTES_MAX = (4 << 20) + (64 << 10)
 """A larger group of writes is cut into parts."""

@@ -54,8 +54,6 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
 from nokv.rpc.region import Peer, Region
 
-__all__ = ["ChangeDone", "ReplicaListener", "StorePeer"]
-
 _LEADER, _NORMAL = NodeRole.LEADER, EntryKind.NORMAL  # Module globals are faster, and every request needs these.
 SILENT_TIMEOUTS_MAX = 3
 """A learner assumes that it has lost its leader after this many election timeouts without a message."""

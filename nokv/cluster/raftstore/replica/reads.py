@@ -65,8 +65,6 @@ from nokv.rpc.region import Region
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-__all__ = ["ReadQueue", "RoundRequest"]
-
 logger = logging.getLogger("nokv.raftstore")
 NO_TIME_NS = 500_000_000
 """A read that needs to know the time waits this long for a coordinator."""

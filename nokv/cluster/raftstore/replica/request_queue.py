@@ -39,8 +39,6 @@ from nokv.cluster.raftstore.request import ReadRequest, Replies, WriteRequest
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Busy, NoKVError
 
-__all__ = ["RequestQueue"]
-
 FOLLOWER_WAIT_NS = 500_000_000
 """A follower that has not heard from its leader, or not caught up, within this time refuses the read."""
 DEFERRED_MAX = 1024

@@ -12,8 +12,6 @@ from typing import Protocol
 
 from nokv.cluster.raftstore.replica.request_queue import RequestQueue
 
-__all__ = ["Rounds"]
-
 SATURATED_SHARE = 0.9
 """Writes gather while the store is busy for at least this share of the time."""
 MEASURE_TICKS = 10

@@ -48,8 +48,6 @@ from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.cluster.raftstore.request import StepRequest, WriteRequest, WriteState
 from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 
-__all__ = ["Decisions", "StepQueue", "Write"]
-
 _COMMITS = (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT, StepKind.PUT_IF_VERSION, StepKind.ADD)
 _NEW_WRITES = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.GROUP, StepKind.ADD)
 RECORDS_BYTES_MAX = 4 << 20

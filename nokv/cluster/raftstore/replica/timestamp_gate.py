@@ -13,8 +13,6 @@ from typing import Protocol
 
 from nokv.errors import Busy, NoKVError
 
-__all__ = ["OraclePort", "TimestampGate"]
-
 ASK_TIMEOUT_S = 1.0
 """After this time without a timestamp, writes go on without the coordinator."""
 RETRY_PAUSE_S = 0.02

@@ -14,8 +14,6 @@ from nokv.cluster.timestamps import LOGICAL_BITS, compose, physical_ms
 from nokv.env import Clock
 from nokv.errors import Busy, UsageError
 
-__all__ = ["HeardTimestamps"]
-
 READ_AHEAD_TS = compose(60_000)
 """A read's timestamp may be at most a minute ahead of what this store has seen, as later commits must stay above it."""
 AHEAD_MAX = 64

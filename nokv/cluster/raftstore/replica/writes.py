@@ -35,8 +35,6 @@ from nokv.cluster.raftstore.request import ReadRequest, Replies, StepRequest, Wr
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Indeterminate, NoKVError
 
-__all__ = ["WriteQueue"]
-
 ENTRY_BYTES_MAX = 4 << 20
 """The plain writes of one flush are cut into entries of about this size."""
 PARTS_AHEAD_MAX = 8

@@ -21,8 +21,6 @@ from nokv.engine.db import DB
 from nokv.errors import UsageError
 from nokv.pb import diagnostics_pb2 as pb
 
-__all__ = ["blockers", "hot_keys", "slow_requests"]
-
 SAMPLE_MS_MAX = 60_000
 HOT_KEYS_MAX = 1000
 LOCKS_MAX = 10_000

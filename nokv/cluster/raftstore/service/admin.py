@@ -55,8 +55,6 @@ from nokv.rpc.service import reports_errors, stats_to_pb
 from nokv.rpc.tls import Tls
 from nokv.server.stats import ServerStats
 
-__all__ = ["AdminService"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 CHUNK_BYTES = 1 << 20

@@ -11,8 +11,6 @@ from nokv.cluster.raftstore.tasks import outcome_of
 from nokv.engine.db import DB
 from nokv.rpc.region import Region
 
-__all__ = ["compact"]
-
 PASSES_MAX = 3
 """Regions that change in each of these passes are left to the sweeps in the background."""
 

@@ -9,8 +9,6 @@ from nokv.pb import kv_pb2
 from nokv.rpc.errors import kind_of, store_error_form
 from nokv.rpc.region_wire import peer_to_pb, region_to_pb
 
-__all__ = ["abort", "error_to_pb"]
-
 
 async def abort(context: Any, error: NoKVError) -> NoReturn:
     """End the call with the error's status code. The error's name and the leader's address are sent as trailers."""

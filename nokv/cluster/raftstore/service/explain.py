@@ -23,8 +23,6 @@ from nokv.engine.tools.explain import ExplainedStep, Lookup
 from nokv.errors import NoKVError
 from nokv.pb import admin_pb2
 
-__all__ = ["explain_get"]
-
 PUT = 1  # the kind of an entry, and of a commit record
 DEADLINE_MS = 5000
 

@@ -31,8 +31,6 @@ from nokv.rpc.latencies import REQUESTS
 from nokv.rpc.roles import Role
 from nokv.rpc.service import reports_errors
 
-__all__ = ["KvService"]
-
 UPLOAD_BYTES_MAX = 80 << 20
 """Maximum number of bytes that one stream may buffer for groups whose pieces are still arriving."""
 LAST_READ = "nokv-last-read"

@@ -17,8 +17,6 @@ from nokv.cluster.raftstore.request import KvRequest
 from nokv.cluster.raftstore.service.errors import error_to_pb
 from nokv.errors import NoKVError
 
-__all__ = ["PIECE_BYTES", "UNSENT_BYTES_MAX", "ReplyBuffer"]
-
 UNANSWERED_MAX = 65_536
 """Maximum number of unanswered groups on one stream. At this bound the store stops reading from the stream.
 

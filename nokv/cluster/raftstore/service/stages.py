@@ -20,8 +20,6 @@ from nokv.cluster.raftstore.request import KvRequest, ReadRequest, Reply, StepRe
 from nokv.env.stopwatch import Instant, Passed, now
 from nokv.errors import Busy, NoKVError
 
-__all__ = ["STAGES", "StageClock"]
-
 STAGES = {
     "put": ("queue", "log and sync", "followers", "apply", "answer"),
     "get": ("queue", "followers", "apply", "answer"),

@@ -22,8 +22,6 @@ from nokv.rpc.region_wire import region_to_pb
 from nokv.rpc.tls import Tls
 from nokv.server.stats import ServerStats
 
-__all__ = ["execution_status", "region_status", "store_stats"]
-
 LAGS_MAX = 1_000
 """Maximum number of lagging replicas that one answer lists."""
 

@@ -56,8 +56,6 @@ from nokv.rpc.region import Region
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import Result
 
-__all__ = ["ClusterPort", "TxnKvService"]
-
 _SERVICE = pb.DESCRIPTOR.services_by_name["TxnKv"]
 _READS = ("KvGet", "KvBatchGet", "KvScan")
 _PLAIN_FAMILY_ID = 0

@@ -23,8 +23,6 @@ from nokv.errors import UsageError
 from nokv.pb import admin_pb2
 from nokv.rpc.region import Region
 
-__all__ = ["estimate_usage"]
-
 SPANS_MAX = FAMILIES_MAX + 2
 """Maximum number of key ranges in a request: one for each named family, and two for the plain keys around the area."""
 GROUP_BYTES_MAX = 128

@@ -28,8 +28,6 @@ from nokv.cluster.raftstore.topology.merges import Merges
 from nokv.errors import Busy, NoKVError
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region
 
-__all__ = ["Change", "RegionTopology"]
-
 Change = MembershipChange | RegionSplit | MergePlan
 
 

@@ -24,8 +24,6 @@ from nokv.cluster.raftstore.runtime import Runtime, ThreadPool
 from nokv.cluster.raftstore.storage import Storage
 from nokv.env.files import open_to_read
 
-__all__ = ["RegionExports"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 

@@ -44,8 +44,6 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
 from nokv.rpc.region import Region
 
-__all__ = ["Merges"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 GATHER_NS = 2_000_000_000

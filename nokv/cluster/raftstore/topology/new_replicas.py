@@ -20,8 +20,6 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.rpc.region import Peer, Region
 
-__all__ = ["NewReplicas"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 EARLY_MAX = 256

@@ -19,8 +19,6 @@ from nokv.engine.db import DB
 from nokv.errors import ReadOnly
 from nokv.rpc.region import RegionEpoch
 
-__all__ = ["EventOutbox", "PendingEvent"]
-
 PENDING_EVENTS_MAX = 4096
 """Maximum length of the queue. At this bound the oldest plain descriptor is dropped, but never an applied change."""
 

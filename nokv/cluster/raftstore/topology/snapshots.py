@@ -37,8 +37,6 @@ from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, PreconditionFailed
 from nokv.rpc.region import Region
 
-__all__ = ["RegionSnapshots", "Staging"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 Records = list[tuple[bytes, bytes | None]]

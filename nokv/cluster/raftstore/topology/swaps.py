@@ -19,8 +19,6 @@ from nokv.cluster.raftstore.plans.membership import plan_swap_end
 from nokv.cluster.raftstore.replica.leadership import hand_over
 from nokv.cluster.raftstore.replica.peer import StorePeer
 
-__all__ = ["Swaps"]
-
 logger = logging.getLogger("nokv.raftstore")
 
 

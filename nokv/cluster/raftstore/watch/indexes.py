@@ -15,8 +15,6 @@ from nokv.cluster.raftstore.runtime import Runtime, ThreadPool
 from nokv.engine.db import DB
 from nokv.errors import Busy, NoKVError, ReadOnly
 
-__all__ = ["CommitIndexes"]
-
 FORGET_NS = 30_000_000_000
 """The interval at which the indexes forget what no watcher needs any more."""
 MARK_NS = 1_000_000_000

@@ -40,8 +40,6 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.watch.indexes import CommitIndexes
 from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 
-__all__ = ["Watchers"]
-
 WAIT_NS = 2_000_000_000
 """A request is answered after this time even if nothing has changed, so that its client notices a dead store."""
 LOCK_WAIT_NS = 50_000_000

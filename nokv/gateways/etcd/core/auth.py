@@ -11,8 +11,6 @@ from typing import NamedTuple
 from nokv.gateways.etcd import errors
 from nokv.gateways.etcd.core.keyspace import OPEN_END
 
-__all__ = ["READ", "READ_WRITE", "ROOT", "WRITE", "Accounts", "Permission", "Tokens", "User"]
-
 ROOT = "root"
 READ, WRITE, READ_WRITE = 0, 1, 2  # the kinds of permission, numbered as in etcd's protocol
 TOKEN_IDLE_S = 300.0

@@ -10,8 +10,6 @@ from nokv.gateways.etcd.errors import KEY_BYTES_MAX
 if TYPE_CHECKING:
     from nokv.pb import etcd_pb2 as pb
 
-__all__ = ["DELETE", "PUT", "RANGE", "TXN", "check_key", "check_put", "check_range", "check_txn", "operations", "walk"]
-
 # The kinds of operation, which are the names of the fields of a RequestOp.
 RANGE, PUT, DELETE, TXN = "request_range", "request_put", "request_delete_range", "request_txn"
 

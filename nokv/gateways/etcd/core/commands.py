@@ -12,8 +12,6 @@ import msgspec
 
 from nokv.errors import Corruption, NotSupported
 
-__all__ = ["Command", "Op", "Proposal", "arguments", "decode", "encode"]
-
 FORMAT = 1
 _VERSION = bytes([FORMAT])
 _encode = msgspec.msgpack.Encoder().encode

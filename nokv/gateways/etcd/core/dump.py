@@ -22,8 +22,6 @@ from nokv.gateways.etcd.core.leases import TTL_S_MAX
 from nokv.gateways.etcd.core.machine import Machine
 from nokv.gateways.etcd.errors import KEY_BYTES_MAX
 
-__all__ = ["Change", "Dump", "dump_of", "hash_all", "hash_changes", "load"]
-
 BATCH_BYTES = 1 << 20
 """`load` has its rows written after about this many bytes of records."""
 

@@ -16,8 +16,6 @@ from operator import attrgetter
 from nokv.gateways.etcd.core.keyspace import OPEN_END, POSITION, Keyspace
 from nokv.gateways.etcd.core.steps import BYTES_PER_UNIT
 
-__all__ = ["HistoryIndex"]
-
 BLOCK_CHANGES = 1000
 BLOCK_BYTES = 2 << 20
 """The limits on the changes and bytes that one call reads."""

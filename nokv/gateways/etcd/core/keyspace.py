@@ -31,19 +31,6 @@ from nokv.gateways.etcd import errors
 from nokv.gateways.etcd.core.rows import Rows, Source
 from nokv.gateways.etcd.core.steps import Steps
 
-__all__ = [
-    "HEAD",
-    "OPEN_END",
-    "POSITION",
-    "RECORD",
-    "Event",
-    "Heads",
-    "Keyspace",
-    "is_deletion",
-    "slice_cost",
-    "value_of",
-]
-
 POSITION = Struct(">QI")
 HEAD = Struct(">QIQQq")
 """Revision, index within the revision, create revision, version and lease."""

@@ -24,8 +24,6 @@ from nokv.gateways.etcd.core.steps import BYTES_PER_UNIT, Steps
 if TYPE_CHECKING:
     from nokv.pb import etcd_pb2 as pb
 
-__all__ = ["KeyValues"]
-
 DELETED_AT_ONCE_MAX = 1000
 """Maximum number of keys that a range deletion removes between two pauses."""
 _Plan = tuple[bool, list[tuple[str, Any]]]

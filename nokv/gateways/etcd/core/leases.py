@@ -24,8 +24,6 @@ from nokv.gateways.etcd import errors
 from nokv.gateways.etcd.core.keyspace import Keyspace
 from nokv.gateways.etcd.core.steps import Steps
 
-__all__ = ["UNCONFIRMED_S", "Lease", "Leases"]
-
 TTL_S_MIN = 2
 TTL_S_MAX = 9_000_000_000
 RETRY_S = 1.0

@@ -29,8 +29,6 @@ from nokv.gateways.etcd.core.rows import Rows, Source
 from nokv.gateways.etcd.core.steps import NEEDS_DISK, Steps, complete
 from nokv.rpc.http2.status import RpcError
 
-__all__ = ["APPLIED_ROW", "Applied", "Machine", "Outcome", "Parsers"]
-
 APPLIED_ROW, _ROSTER_ROW, _ACCOUNTS_ROW = b"mapplied", b"mroster", b"maccounts"
 
 Outcome = tuple[int, bytes] | RpcError

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from nokv.cluster.multiraft.membership.decide import next_peer_id
 from nokv.gateways.etcd import errors
 
-__all__ = ["CORRUPT", "NO_SPACE", "Member", "Roster"]
-
 NO_SPACE, CORRUPT = 1, 2  # the kinds of alarms, by etcd's AlarmType
 LEARNERS_MAX = 1
 

@@ -7,8 +7,6 @@ from typing import Protocol
 
 from nokv._ext.cluster.etcdrows import keys_of_kinds
 
-__all__ = ["Rows", "Source"]
-
 INSERTS_MAX = 100
 """More new keys than this are cheaper to sort than to insert."""
 

@@ -7,8 +7,6 @@ points as a real server.
 
 from collections.abc import Generator
 
-__all__ = ["BYTES_PER_UNIT", "NEEDS_DISK", "Steps", "advance", "complete"]
-
 type Steps[T] = Generator[int, None, T]
 
 BYTES_PER_UNIT = 2048

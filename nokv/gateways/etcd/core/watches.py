@@ -40,8 +40,6 @@ from nokv.gateways.etcd.core.steps import BYTES_PER_UNIT
 if TYPE_CHECKING:
     from nokv.pb import etcd_pb2 as pb
 
-__all__ = ["WatchStream", "Watches"]
-
 WAITING_BYTES_MAX = 2 << 20
 """When a stream has more than this queued, its watchers fall behind."""
 RESPONSE_BYTES = 512 << 10

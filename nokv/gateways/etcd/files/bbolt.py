@@ -16,8 +16,6 @@ from typing import IO, NamedTuple
 
 from nokv.errors import Corruption, InvariantError
 
-__all__ = ["Database", "Pairs", "write_database"]
-
 Pairs = Iterable[tuple[bytes, bytes]]
 
 MAGIC, VERSION = 0xED0CDAED, 2

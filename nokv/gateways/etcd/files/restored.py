@@ -14,8 +14,6 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-__all__ = ["DATABASE", "fingerprint", "restored_members"]
-
 DATABASE = "member/snap/db"
 FIRST_LOG = "0000000000000000-0000000000000000.wal"
 READ_BYTES = 1 << 20

@@ -17,8 +17,6 @@ from nokv.gateways.etcd.core.dump import Change, Dump
 from nokv.gateways.etcd.files.bbolt import Database, Pairs, write_database
 from nokv.pb import etcd_pb2 as pb
 
-__all__ = ["read_snapshot", "write_snapshot"]
-
 DIGEST_BYTES = 32
 SECTOR_BYTES = 512
 """The size of a database is a multiple of this, so the remainder shows whether a digest follows it."""

@@ -8,8 +8,6 @@ from nokv.gateways.etcd.services import Services
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["add_election"]
-
 NOT_LEADER = "election: not leader"
 
 

@@ -19,8 +19,6 @@ from nokv.rpc.etcd import METHODS, EtcdMethod
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.http2.web import Response
 
-__all__ = ["ROUTES", "answer", "json_response", "read_requests"]
-
 VALUES_MAX = 20_000
 """Maximum number of values in one body, estimated from its commas and braces. Each value costs event-loop time."""
 INLINE_BYTES_MAX = 32 << 10

@@ -7,8 +7,6 @@ from nokv.gateways.etcd.services import Services
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["add_lock"]
-
 
 def add_lock(services: Services) -> None:
     add_method(services, "Lock", _lock)

@@ -14,8 +14,6 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.rpc import latencies
 from nokv.rpc.etcd import METHODS
 
-__all__ = ["Metrics"]
-
 # The name and the help text of each metric, by its key in `EtcdNode.stats`.
 _GAUGES = {
     "has_leader": ("etcd_server_has_leader", "1 if this member knows a leader."),

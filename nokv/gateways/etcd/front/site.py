@@ -24,8 +24,6 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Request, Response, Site
 from nokv.rpc.service import add_common_services
 
-__all__ = ["PROBES", "Pages", "serve_clients"]
-
 BODY_BYTES_MAX = 4 << 20
 PROBES = (
     "/health",

@@ -14,8 +14,6 @@ from nokv.gateways.etcd.services.gate import Gate, audit
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["SnapshotService"]
-
 BLOB_BYTES = 256 << 10
 CALLS_MAX = 4
 """Maximum number of concurrent calls. Each uses an anonymous temporary file in the member's directory."""

@@ -18,8 +18,6 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["Session", "add_method", "each", "if_created"]
-
 logger = logging.getLogger("nokv.etcd")
 
 LEASE_TTL_S = 60

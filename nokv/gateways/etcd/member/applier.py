@@ -19,8 +19,6 @@ from nokv.gateways.etcd.core.steps import Steps, advance
 from nokv.gateways.etcd.member.directory import Directory
 from nokv.gateways.etcd.member.requests import Writes
 
-__all__ = ["Applier"]
-
 WAITING_BYTES_MAX = 64 << 20
 """If more than this is waiting, the member applies entries without pausing, which slows down the leader."""
 

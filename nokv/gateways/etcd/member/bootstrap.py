@@ -11,8 +11,6 @@ from nokv.gateways.etcd.config import EtcdConfig, Urls
 from nokv.gateways.etcd.member.directory import ROLE
 from nokv.gateways.etcd.member.peers import Introduction, MemberStatus
 
-__all__ = ["identify"]
-
 log = logging.getLogger("nokv.etcd")
 
 RETRY_S = 0.5

@@ -39,16 +39,6 @@ from nokv.gateways.etcd.files import restored
 from nokv.gateways.etcd.files.snapshot import read_snapshot
 from nokv.pb import etcd_pb2 as pb
 
-__all__ = [
-    "GROUP_ID",
-    "PARSERS",
-    "SHARED_ROWS",
-    "Directory",
-    "dump_directory",
-    "import_restored",
-    "load_directory",
-]
-
 ROLE = "etcd"
 GROUP_ID = 1
 BATCH_BYTES_MAX = 128 << 20

@@ -18,8 +18,6 @@ from nokv.gateways.etcd.calls import Reply
 from nokv.gateways.etcd.core.leases import Leases
 from nokv.rpc.http2.status import RpcError
 
-__all__ = ["Expiries"]
-
 EXPIRIES_PER_TICK = 200
 
 

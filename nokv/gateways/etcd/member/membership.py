@@ -36,8 +36,6 @@ from nokv.gateways.etcd.member.node import EtcdNode
 from nokv.gateways.etcd.member.peers import Admission, Introduction, MemberStatus, Peers
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["Membership"]
-
 log = logging.getLogger("nokv.etcd")
 
 STEP_S = 0.1

@@ -48,8 +48,6 @@ from nokv.gateways.etcd.member.snapshots import Snapshots
 from nokv.rpc.http2.status import RpcError
 from nokv.server.cold_reads import ColdReads
 
-__all__ = ["EtcdNode", "ignore", "replied"]
-
 STALL_S = 0.5
 """A longer pause of the process counts as only this long for leases, because no client could renew one meanwhile."""
 LEASE_GRACE_S = 2.0

@@ -31,8 +31,6 @@ from nokv.rpc.client import with_cluster
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.tls import Tls
 
-__all__ = ["Admission", "Introduction", "MemberStatus", "PeerCalls", "Peers", "Question", "serve_peers"]
-
 log = logging.getLogger("nokv.etcd")
 
 SERVICE = "nokv.v1.EtcdMember"

@@ -11,8 +11,6 @@ from nokv.gateways.etcd.member.node import EtcdNode
 from nokv.gateways.etcd.member.peers import Peers, Question
 from nokv.rpc.http2.status import RpcError
 
-__all__ = ["NO_LEASE", "Questions"]
-
 log = logging.getLogger("nokv.etcd")
 
 ATTEMPTS = 5

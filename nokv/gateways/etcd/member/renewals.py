@@ -21,8 +21,6 @@ from nokv.gateways.etcd.member.peers import Peers
 from nokv.gateways.etcd.member.requests import ENTRY_COMMANDS_MAX
 from nokv.rpc.http2.status import RpcError
 
-__all__ = ["Renewals"]
-
 
 class Renewals:
     """Renews leases for the clients of one member. Throughout, a TTL of 0 means that the renewal needs the log."""

@@ -15,8 +15,6 @@ from nokv.gateways.etcd.calls import Reply
 from nokv.gateways.etcd.core.commands import Command, Op, Proposal, encode
 from nokv.rpc.http2.status import RpcError
 
-__all__ = ["TIMEOUT_S", "Reads", "Writes", "answer"]
-
 TIMEOUT_S = 7.0
 RETRY_S = 0.3
 """A proposal or a request for a read index that has had no effect for this long may have been lost."""

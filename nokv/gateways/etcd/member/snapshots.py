@@ -26,8 +26,6 @@ from nokv.gateways.etcd.core.commands import decode
 from nokv.gateways.etcd.core.machine import APPLIED_ROW, Applied
 from nokv.gateways.etcd.member.directory import SHARED_ROWS, Directory
 
-__all__ = ["Snapshots"]
-
 log = logging.getLogger("nokv.etcd")
 
 HELD_LOG_FACTOR = 8

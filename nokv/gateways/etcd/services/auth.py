@@ -23,8 +23,6 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role
 from nokv.server.logins import RefusedLogins
 
-__all__ = ["AuthService"]
-
 PASSWORD_BYTES = 72
 """bcrypt uses only this many bytes of a password, as in etcd."""
 HASHING_MAX = 64

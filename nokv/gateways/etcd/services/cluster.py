@@ -21,8 +21,6 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import split_address
 
-__all__ = ["ClusterService"]
-
 URL_CHARS_MAX = 300
 
 

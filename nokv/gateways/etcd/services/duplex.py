@@ -7,8 +7,6 @@ from nokv.gateways.etcd import errors
 from nokv.gateways.etcd.calls import Caller
 from nokv.gateways.etcd.member.node import EtcdNode
 
-__all__ = ["Duplex"]
-
 
 class Duplex:
     """Reads requests in a separate task, and passes each to `handle`.

@@ -22,8 +22,6 @@ from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role
 
-__all__ = ["Gate", "require", "token_digest"]
-
 log = logging.getLogger("nokv.etcd")
 audit = logging.getLogger("nokv.audit")
 

@@ -21,8 +21,6 @@ from nokv.gateways.etcd.services.long_reads import SLICE_COST, LongReads
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.roles import Role
 
-__all__ = ["KvService"]
-
 
 class KvService:
     """Serves etcd's methods on keys. All but `compact` get the request both parsed and as `data`, and call `reply`."""

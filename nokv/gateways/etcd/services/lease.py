@@ -17,8 +17,6 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.roles import Role
 
-__all__ = ["LeaseService"]
-
 RENEWALS_MAX = 16_384
 """Maximum number of unanswered renewals on one stream. Reading pauses at this limit.
 

@@ -16,8 +16,6 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.server.cold_reads import ColdReads
 from nokv.server.cooldowns import Cooldowns
 
-__all__ = ["SLICE_COST", "LongReads"]
-
 SLICE_COST = 100
 """The budget of a slice. A short request needs a few loop iterations, and waits for one slice in each."""
 LARGE_SLICES = 200

@@ -14,8 +14,6 @@ from nokv.gateways.etcd.services.gate import Gate
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.roles import Role
 
-__all__ = ["VERSION", "MaintenanceService"]
-
 VERSION = "3.5.24"
 """The reported etcd version. The API is that of 3.5, and kubeadm 1.34 refuses earlier patch releases."""
 

@@ -17,8 +17,6 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.roles import Role
 from nokv.server.cooldowns import Cooldowns
 
-__all__ = ["WatchService"]
-
 
 class WatchService:
     def __init__(self, gate: Gate) -> None:

@@ -9,8 +9,6 @@ from nokv.cluster.raft.progress import PROGRESS_TRANSITIONS
 from nokv.cluster.raft.quiet import QUIET_TRANSITIONS
 from nokv.cluster.raft.types import ROLE_TRANSITIONS
 
-__all__ = ["with_tables"]
-
 _BEGIN, _END = "<!-- states: begin -->", "<!-- states: end -->"
 
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from tests.unit.cluster.raft.datadriven.runner import KINDS, run_file
 from tests.unit.cluster.raft.datadriven.script import ScriptError
 
-__all__ = ["main"]
-
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(

@@ -17,8 +17,6 @@ from nokv.errors import NoKVError
 from tests.unit.cluster.raft.datadriven.describe import CHANGE_LETTERS
 from tests.unit.cluster.raft.datadriven.script import Case, ScriptError, number
 
-__all__ = ["ConfChangeScript", "QuorumScript", "parse_changes"]
-
 
 def parse_changes(text: str) -> tuple[SingleChange, ...]:
     changes = []

@@ -12,18 +12,6 @@ from nokv.cluster.raft import (
 )
 from nokv.cluster.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, NO_NODE
 
-__all__ = [
-    "CHANGE_LETTERS",
-    "describe_conf_state",
-    "describe_entry",
-    "describe_message",
-    "describe_ready",
-    "describe_snapshot",
-    "describe_target",
-    "quote",
-]
-
-
 _ENTRY_LABELS = {
     EntryKind.NORMAL: "EntryNormal",
     EntryKind.CONF_CHANGE: "EntryConfChange",

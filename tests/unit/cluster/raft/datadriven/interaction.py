@@ -28,9 +28,6 @@ from tests.unit.cluster.raft.datadriven.calculators import parse_changes
 from tests.unit.cluster.raft.datadriven.describe import describe_entry, describe_message, describe_ready
 from tests.unit.cluster.raft.datadriven.script import Case, ScriptError, number
 
-__all__ = ["Interaction"]
-
-
 _LEVELS = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
 
 

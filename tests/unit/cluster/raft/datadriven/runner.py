@@ -9,8 +9,6 @@ from tests.unit.cluster.raft.datadriven.interaction import Interaction
 from tests.unit.cluster.raft.datadriven.script import Case, ScriptError, parse
 from tests.unit.cluster.raft.datadriven.wording import without_wording
 
-__all__ = ["KINDS", "Result", "run_file", "run_text"]
-
 
 @dataclass(slots=True)
 class Result:

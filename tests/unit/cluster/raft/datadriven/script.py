@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 
 from nokv.errors import NoKVError
 
-__all__ = ["Case", "ScriptError", "number", "parse"]
-
 
 class ScriptError(NoKVError, ValueError):
     """The script is invalid, for example because of an unknown command or argument."""

@@ -6,8 +6,6 @@ is every state, entry and message, each membership that a log line names, and wh
 
 import re
 
-__all__ = ["without_wording"]
-
 _LOG_LINE = re.compile(r"(DEBUG|INFO|WARN|ERROR|FATAL) ")
 _MEMBERSHIP = re.compile(r"voters=\([\d ]*\)(&&\([\d ]*\)| learners(_next)?=\([\d ]*\)| autoleave)*")
 _NOT_ERRORS = ("voters=", "dropped: ", "no messages", "no append work", "no apply work", "log is empty")
