@@ -19,10 +19,10 @@ from itertools import chain, pairwise
 from typing import NamedTuple
 
 from nokv._ext.base.crc32c import crc32c
-from nokv._ext.base.rows import add_deletes, changed_rows, delete_item, pack_rows, rows_size, take_rows
+from nokv._ext.base.rows import Delete, add_deletes, changed_rows, pack_rows, rows_size, take_rows
 from nokv.backup.frames import FrameWriter, read_frames
 from nokv.backup.listing import Backup, run_file
-from nokv.backup.runs import Delete, Row, RunKeys, RunWriter
+from nokv.backup.runs import Row, RunKeys, RunWriter
 from nokv.backup.storage import Storage, read_checked
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
@@ -249,6 +249,5 @@ class _Difference:
 
     def end_deletes(self) -> None:
         if self._pending is not None:
-            _, _, last_key, _ = self._pending
-            self._writer.add([self._pending], [delete_item(last_key)])
+            self._writer.add([self._pending], [self._pending.item()])
             self._pending = None

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from nokv._ext.base.ranges import Ranges
-from nokv._ext.base.rows import add_rows, apply_entries
+from nokv._ext.base.rows import Delete, add_rows, apply_entries, entry_keys
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
@@ -29,12 +29,9 @@ from nokv.engine.sst.writing import new_builder
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-# These are plain tuples, because compiled loops (nokv/_ext/base/rows.pyx) build and read one for each row of a backup.
+# A row is a plain tuple, because compiled loops (nokv/_ext/base/rows.pyx) build and read one for each row of a backup.
 Row = tuple[bytes, bytes, int | None]
 """(key, value, expires_at_ms)"""
-Delete = tuple[bytes, None, bytes, int]
-"""(first key, None, last key, number of keys) for consecutive keys of one family. As in a table, the value None marks
-a tombstone. This module reads only the key of an entry, and leaves the rest to the compiled loops."""
 
 TABLE_BYTES_MIN = 4 << 20
 TABLE_BYTES_MORE = 2 << 20
@@ -85,7 +82,7 @@ class RunWriter:
             )
             if ends:
                 self._end_table()
-        self._keys += [entry[0] for entry in entries]
+        self._keys += entry_keys(entries)
         self._items += items
         self._end_blocks(entries_min=BLOCK_ENTRIES)
 

@@ -1,8 +1,14 @@
 from collections.abc import Callable, Iterator
+from typing import Self, final
 
 type _Row = tuple[bytes, bytes, int | None]
-type _Delete = tuple[bytes, None, bytes, int]
 
+@final
+class Delete:
+    def __new__(cls, key: bytes) -> Self: ...
+    def item(self) -> bytes: ...
+
+def entry_keys(entries: list[_Row | Delete]) -> list[bytes]: ...
 def take_rows(
     family: int,
     source: Iterator[tuple[bytes, bytes] | _Row],
@@ -19,13 +25,12 @@ def pack_rows(rows: list[_Row]) -> bytes: ...
 def changed_rows(rows: list[_Row], old: dict[bytes, bytes], salt: bytes) -> tuple[list[_Row], list[bytes]]: ...
 def apply_entries(fingerprints: dict[bytes, bytes], keys: list[bytes], items: list[bytes], low: bytes) -> None: ...
 def add_deletes(
-    rows: list[_Row], changed: list[_Row], fingerprints: list[bytes], gone: list[bytes], pending: _Delete | None
-) -> tuple[list[_Row | _Delete], list[bytes], _Delete | None]: ...
-def delete_item(last: bytes) -> bytes: ...
+    rows: list[_Row], changed: list[_Row], fingerprints: list[bytes], gone: list[bytes], pending: Delete | None
+) -> tuple[list[_Row | Delete], list[bytes], Delete | None]: ...
 def add_rows(
     add: Callable[..., None],
     ranges: list[tuple[bytes, bytes, int]],
-    entries: list[_Row | _Delete],
+    entries: list[_Row | Delete],
     start: int,
     sequence: int,
     size: int,

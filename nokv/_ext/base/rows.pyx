@@ -1,7 +1,7 @@
 """The loops of a backup over its rows. nokv/backup uses them, and docs/internals/formats/backup.md has the formats.
 
 A row is (key, value, expires_at_ms or None), and its key begins with the id of its family. Among the entries of a run
-there are also deletes of consecutive keys, which are (first key, None, last key, number of keys).
+there are also instances of `Delete`.
 
 A *fingerprint* is a salted hash of a row's value and expiry, by which the next backup recognises an unchanged row. Each entry has
 an *item*, which is stored with its key: the fingerprint of a row, or DELETED and the last key of a delete.
@@ -48,6 +48,31 @@ cdef inline bytes _with_family(uint8_t family, bytes user_key):
 
 cdef inline uint8_t _family_of(bytes key) noexcept:
     return _data(key)[0]
+
+
+@cython.final
+@cython.no_gc
+cdef class Delete:
+    """An entry of a run that deletes `count` consecutive keys of one family, from `first` to `last` inclusive."""
+
+    cdef bytes first, last
+    cdef Py_ssize_t count
+
+    def __cinit__(self, bytes key not None):
+        self.first = self.last = key
+        self.count = 1
+
+    cpdef bytes item(self):
+        return DELETED + self.last
+
+
+cdef inline bytes _key_of(entry):
+    return (<Delete>entry).first if type(entry) is Delete else (<tuple?>entry)[0]
+
+
+def entry_keys(list entries not None):
+    """Return the key of each row, and the first key of each delete."""
+    return [_key_of(entry) for entry in entries]
 
 
 def take_rows(uint8_t family, source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max,
@@ -185,14 +210,12 @@ cdef class _RunBuilder:
     """Collects the entries and items of a run in key order, and joins consecutive deleted keys into one delete."""
 
     cdef list entries, items
-    cdef bytes first, last      # the keys at both ends of the pending delete
-    cdef Py_ssize_t count       # the number of its keys, or 0 if no delete is pending
+    cdef Delete pending         # the delete that the next key may extend, or None
 
-    def __cinit__(self, tuple pending):
+    def __cinit__(self, Delete pending):
         self.entries = []
         self.items = []
-        if pending is not None:
-            self.first, _, self.last, self.count = pending
+        self.pending = pending
 
     cdef inline int add(self, entry, item) except -1:
         self.entries.append(entry)
@@ -200,27 +223,22 @@ cdef class _RunBuilder:
         return 0
 
     cdef inline int delete_key(self, bytes key) except -1:
-        if self.count and _family_of(key) != _family_of(self.first):
+        if self.pending is not None and _family_of(key) == _family_of(self.pending.first):
+            self.pending.last = key
+            self.pending.count += 1
+        else:
             self.end_delete()
-        if not self.count:
-            self.first = key
-        self.last = key
-        self.count += 1
+            self.pending = Delete.__new__(Delete, key)
         return 0
 
     cdef inline int end_delete(self) except -1:
-        if self.count:
-            self.add(self.pending_delete(), DELETED + self.last)
-            self.count = 0
+        if self.pending is not None:
+            self.add(self.pending, self.pending.item())
+            self.pending = None
         return 0
 
-    cdef tuple pending_delete(self):
-        if not self.count:
-            return None
-        return (self.first, None, self.last, self.count)
 
-
-def add_deletes(list rows not None, list changed not None, list fingerprints not None, list gone not None, tuple pending):
+def add_deletes(list rows not None, list changed not None, list fingerprints not None, list gone not None, Delete pending):
     """Merge the result of `changed_rows` with the sorted keys that are `gone`, and return a run's entries and items.
 
     Keys of one family that no row separates become one delete. A delete after the last row may go on in the next call,
@@ -239,12 +257,7 @@ def add_deletes(list rows not None, list changed not None, list fingerprints not
             changed_at += 1
     for key in gone[gone_at:]:
         run.delete_key(key)
-    return run.entries, run.items, run.pending_delete()
-
-
-def delete_item(bytes last not None):
-    """Return the item of a delete that ends at this key."""
-    return DELETED + last
+    return run.entries, run.items, run.pending
 
 
 def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start, sequence, uint64_t size,
@@ -255,21 +268,18 @@ def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start,
     Return the index of the next entry, the new size, and True if the table ends. `table_bytes` is (minimum, average
     excess, maximum). Above the minimum, an entry's key and size decide whether it is the last one."""
     cdef uint64_t size_min, average_excess, size_max, entry_bytes
-    cdef tuple entry
     cdef Py_ssize_t at
     size_min, average_excess, size_max = table_bytes
     for at in range(start, len(entries)):
         entry = entries[at]
-        key = entry[0]
-        value = entry[1]
-        if value is None:
+        if type(entry) is Delete:
             entry_bytes = _add_delete(add, ranges, entry, sequence)
         else:
             entry_bytes = _add_put(add, entry, sequence)
         size += entry_bytes
         if size >= size_max:
             return at + 1, size, True
-        if size >= size_min and _is_boundary(key, entry_bytes, average_excess):
+        if size >= size_min and _is_boundary(_key_of(entry), entry_bytes, average_excess):
             return at + 1, size, True
     return len(entries), size, False
 
@@ -285,13 +295,12 @@ cdef inline Py_ssize_t _add_put(add, tuple row, sequence) except -1:
     return len(key) + len(value)
 
 
-cdef inline Py_ssize_t _add_delete(add, list ranges, tuple entry, sequence) except -1:
+cdef inline Py_ssize_t _add_delete(add, list ranges, Delete delete, sequence) except -1:
     """Add a delete of consecutive keys to a table, and return the bytes that count towards the table's size."""
-    cdef bytes first, last
-    first, _, last, count = entry
-    if count >= RANGE_DELETE_KEYS_MIN:
+    cdef bytes first = delete.first, last = delete.last
+    if delete.count >= RANGE_DELETE_KEYS_MIN:
         ranges.append((first, last, sequence))
-    elif count > 1:             # two keys take two point deletes
+    elif delete.count > 1:      # two keys take two point deletes
         add(first, None, sequence)
     add(last, None, sequence)   # the last key always needs a point delete, because a range excludes its end
     return len(first) + len(last)
