@@ -23,8 +23,19 @@ def packed_step(
     secondaries=None,
 ):
     """Return the bytes of a step with these fields, whether or not its kind uses them."""
-    numbers = (start_ts, ts, reader_ts, ttl_ms)
-    return pack_step(kind.value, flag, *numbers, primary, mutations, expiries or {}, checks, secondaries)
+    return pack_step(
+        kind.value,
+        start_ts,
+        mutations,
+        flag=flag,
+        first=ts,
+        second=reader_ts,
+        lock_ttl_ms=ttl_ms,
+        primary=primary,
+        expiries=expiries,
+        checks=checks,
+        secondaries=secondaries,
+    )
 
 
 def decoded_step(*arguments, **fields):

@@ -239,7 +239,7 @@ cdef class Request:
         # A group of steps uses only the argument `mutations`, whose (key, value) pairs are the (first key, packed step) of its
         # members. The others are placeholders: flag=False, start_ts=1, ts=0, reader_ts=0, ttl_ms=0, primary=b"" and expiries={}.
         # start_ts is 1 only because the encoding does not allow 0.
-        return pack_step(STEP_GROUP, False, 1, 0, 0, 0, b"", commands, {})
+        return pack_step(STEP_GROUP, 1, commands)
 
     cpdef tuple key_regions(self):
         """Return the region of each key or step if the request spans several, or else nothing."""

@@ -1,38 +1,51 @@
 from collections.abc import Callable, Sequence
+from typing import final
 
 from nokv._ext.base.batch import WriteBatch
 
 COUNTS_VERSIONS: bytes
 
+@final
+class StepFields:
+    @property
+    def kind(self) -> int: ...
+    @property
+    def flag(self) -> bool: ...
+    @property
+    def start_ts(self) -> int: ...
+    @property
+    def first(self) -> int: ...
+    @property
+    def second(self) -> int: ...
+    @property
+    def lock_ttl_ms(self) -> int: ...
+    @property
+    def primary(self) -> bytes: ...
+    @property
+    def mutations(self) -> list[tuple[bytes, bytes | None]]: ...
+    @property
+    def expiries(self) -> dict[bytes, int]: ...
+    @property
+    def checks(self) -> dict[bytes, bytes] | None: ...
+    @property
+    def secondaries(self) -> list[bytes] | None: ...
+
 def is_step(group: bytes) -> bool: ...
 def pack_step(
     kind: int,
-    flag: bool,
     start_ts: int,
-    ts: int,
-    reader_ts: int,
-    ttl_ms: int,
-    primary: bytes,
     mutations: Sequence[tuple[bytes, bytes | None]],
-    expiries: dict[bytes, int],
+    *,
+    flag: bool = False,
+    first: int = 0,
+    second: int = 0,
+    lock_ttl_ms: int = 0,
+    primary: bytes = b"",
+    expiries: dict[bytes, int] | None = None,
     checks: dict[bytes, bytes] | None = None,
     secondaries: list[bytes] | None = None,
 ) -> bytes: ...
-def unpack_step(
-    group: bytes, start: bytes, end: bytes
-) -> tuple[
-    int,
-    bool,
-    int,
-    int,
-    int,
-    int,
-    bytes,
-    list[tuple[bytes, bytes | None]],
-    dict[bytes, int],
-    dict[bytes, bytes] | None,
-    list[bytes] | None,
-]: ...
+def unpack_step(group: bytes, start: bytes, end: bytes) -> StepFields: ...
 def pack_answer(outcome: int, ts: int, key: bytes, lock: bytes, version: int) -> bytes: ...
 def unpack_answer(data: bytes) -> tuple[int, int, bytes, bytes, int]: ...
 def done_ts(data: bytes) -> int: ...

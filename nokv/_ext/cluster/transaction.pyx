@@ -7,6 +7,7 @@ functions are pure, except that `apply_records` changes its arguments.
 See docs/internals/formats/command.md.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
 
@@ -24,6 +25,8 @@ cdef enum:
     GROUP_STEP = 4
     GROUP_ANSWER = 5
     BATCH_RECORDS = 19
+    STEP_COMMIT_AT_ONCE = 1
+    STEP_PREWRITE = 2
     STEP_LAST = 13                  # the greatest kind of step that this release knows
     FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/cluster/mvcc/requests.py)
     FLAG_BY_VALUE = 2               # the step has checks
@@ -67,11 +70,26 @@ def is_step(bytes group not None):
     return PyBytes_GET_SIZE(group) > 1 and PyBytes_AS_STRING(group)[1] == GROUP_STEP
 
 
-def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t reader_ts, uint64_t ttl_ms, bytes primary not None,
-              mutations not None, dict expiries not None, dict checks=None, list secondaries=None):
+@cython.final
+@cython.no_gc
+@cython.freelist(4)
+cdef class StepFields:
+    """The result of `unpack_step`. Its attributes are the arguments of `pack_step`."""
+
+    cdef readonly int kind
+    cdef readonly bint flag
+    cdef readonly uint64_t start_ts, first, second, lock_ttl_ms
+    cdef readonly bytes primary
+    cdef readonly list mutations, secondaries
+    cdef readonly dict expiries, checks
+
+
+def pack_step(int kind, uint64_t start_ts, mutations not None, *, bint flag=False, uint64_t first=0, uint64_t second=0,
+              uint64_t lock_ttl_ms=0, bytes primary not None=b"", dict expiries=None, dict checks=None, list secondaries=None):
     """Pack a step. `mutations` is a sized iterable of (key, value or None). `expiries` maps keys to Unix milliseconds.
 
-    `checks` maps keys to the digests of their expected values.
+    `checks` maps keys to the digests of their expected values. `flag`, `first` and `second` are operands, which only the
+    class of the step's kind interprets (nokv/cluster/mvcc/requests.py).
     """
     cdef Packer packer = _new_packer(GROUP_STEP)
     cdef bytes key, value
@@ -79,9 +97,9 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
     packer.byte(kind)
     packer.byte(flag | (0 if checks is None else FLAG_BY_VALUE) | (0 if secondaries is None else FLAG_PARALLEL))
     packer.fixed64(start_ts)
-    packer.fixed64(ts)
-    packer.fixed64(reader_ts)
-    packer.varint(ttl_ms)
+    packer.fixed64(first)
+    packer.fixed64(second)
+    packer.varint(lock_ttl_ms)
     _pack_bytes(packer, primary)
     packer.varint(len(mutations))
     for key, value in mutations:
@@ -108,17 +126,17 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
 
 
 def unpack_step(bytes group not None, bytes start not None, bytes end not None):
-    """Return the arguments of `pack_step`.
+    """Return the `StepFields` of a step.
 
     Raises UsageError if the step is malformed, and KeyNotInRegion if a key is outside [start, end).
     """
     cdef Reader r
     cdef uint8_t group_kind = 0, kind = 0, flags = 0, command = 0
-    cdef uint64_t start_ts = 0, ts = 0, reader_ts = 0, ttl_ms = 0, count = 0, expires_ms = 0, i
+    cdef uint64_t count = 0, expires_ms = 0, i
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
     cdef size_t key_size = 0, value_size = 0
-    cdef bytes primary
+    cdef StepFields step = StepFields.__new__(StepFields)
     cdef list mutations = []
     cdef dict expiries = {}
     cdef dict checks = None
@@ -127,15 +145,18 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
     # 1. The fields that every step has.
     if not open_packed(<const uint8_t*>PyBytes_AS_STRING(group), PyBytes_GET_SIZE(group), &r, &group_kind):
         raise _malformed("step")
-    if group_kind != GROUP_STEP or not (read_byte(&r, &kind) and read_byte(&r, &flags) and read_fixed64(&r, &start_ts)
-                                        and read_fixed64(&r, &ts) and read_fixed64(&r, &reader_ts) and read_varint(&r, &ttl_ms)
-                                        and read_bytes(&r, &key, &key_size) and read_varint(&r, &count)):
+    if group_kind != GROUP_STEP or not (read_byte(&r, &kind) and read_byte(&r, &flags) and read_fixed64(&r, &step.start_ts)
+                                        and read_fixed64(&r, &step.first) and read_fixed64(&r, &step.second)
+                                        and read_varint(&r, &step.lock_ttl_ms) and read_bytes(&r, &key, &key_size)
+                                        and read_varint(&r, &count)):
         raise _malformed("step")
-    if kind == 0 or kind > STEP_LAST or flags & ~FLAGS_KNOWN or start_ts == 0 or ttl_ms > 0xFFFFFFFF:
+    if kind == 0 or kind > STEP_LAST or flags & ~FLAGS_KNOWN or step.start_ts == 0 or step.lock_ttl_ms > 0xFFFFFFFF:
         raise _malformed("step")
     if key_size > WRITE_KEY_BYTES_MAX or count > COMMANDS_MAX:
         raise _malformed("step")
-    primary = key[:key_size]
+    step.kind = kind
+    step.flag = flags & FLAG_OF_KIND != 0
+    step.primary = key[:key_size]
 
     # 2. The mutations.
     for i in range(count):
@@ -179,7 +200,13 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
         raise _malformed("step")
     if expiries and len(dict(mutations)) < len(mutations):
         raise _malformed("step")        # with a duplicate key it would be unclear which value expires
-    return kind, bool(flags & FLAG_OF_KIND), start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
+    if kind != STEP_PREWRITE and (secondaries is not None or (checks is not None and kind != STEP_COMMIT_AT_ONCE)):
+        raise UsageError("malformed step: this kind has no checks or secondary keys")
+    step.mutations = mutations
+    step.expiries = expiries
+    step.checks = checks
+    step.secondaries = secondaries
+    return step
 
 
 def pack_answer(int outcome, uint64_t ts, bytes key not None, bytes lock not None, uint64_t version):

@@ -18,7 +18,7 @@ from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, UNSURE, Call, CallKind
 from nokv._ext.cluster.command import WRITE_KEY_MAX
-from nokv._ext.cluster.transaction import done_ts, pack_step
+from nokv._ext.cluster.transaction import done_ts
 from nokv.client.arguments import is_small
 from nokv.client.backend import Commit, conflict_on
 from nokv.client.hold import Hold
@@ -40,9 +40,9 @@ from nokv.cluster.mvcc.requests import (
     Resolve,
     RollBack,
     Step,
-    StepKind,
     decode_answer,
     digest_of,
+    encode_blind_commit,
     encode_step,
 )
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
@@ -62,7 +62,6 @@ PASSING_MAX = 256
 """Maximum number of live transactions whose locks readers ignore. Beyond it, all are looked up again."""
 UNLOCKING_MAX = 1024
 """Maximum number of this client's clean-ups that a blocked call can wait for. Beyond it, the oldest is forgotten."""
-_AT_ONCE = StepKind.COMMIT_AT_ONCE.value
 
 
 class Steps:
@@ -158,9 +157,7 @@ class Steps:
         checks = {}
         for key, value in (commit.values or {}).items():
             checks[key] = digest_of(value)
-        # The arguments are positional for speed. They are the kind, waits_for_locks, start_ts, value_ttl_ms, after_ts,
-        # then no lock's time to live and no primary key, the mutations, no expiries, and the checks.
-        packed = pack_step(_AT_ONCE, True, commit.hold.timestamp, commit.ttl_ms, after_ts, 0, b"", writes, {}, checks)
+        packed = encode_blind_commit(commit.hold.timestamp, writes, checks, commit.ttl_ms, after_ts)
         return Call(CallKind.STEP, route, (first_key, packed), len(packed), deadline)
 
     async def once(self, route: Route, step: Step, deadline: float, doubt: Doubt) -> Answer | None:

@@ -7,7 +7,8 @@ A client builds a step and sends `encode_step` of it. The store passes the bytes
 when it admits the request. Later the leader calls `carry_out`, which turns the step into `Records` for the Raft log
 and an `Answer` for the client.
 
-`steps.py` describes what each step does. The layout of the bytes is in docs/internals/formats/command.md.
+`steps.py` describes what each step does. All kinds share one layout (docs/internals/formats/command.md), which has
+three operands: `flag`, `first` and `second`. Each class states in `encode` and `decode` which of its fields they hold.
 
 A step is *dated* if it needs a fresh timestamp. A *parallel commit* counts as committed once all its keys are locked.
 """
@@ -16,12 +17,19 @@ from collections.abc import Container, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from hashlib import blake2b
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT
 from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
 from nokv._ext.cluster.steps import GroupRun
-from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_answer, pack_step, unpack_answer, unpack_step
+from nokv._ext.cluster.transaction import (
+    COUNTS_VERSIONS,
+    StepFields,
+    pack_answer,
+    pack_step,
+    unpack_answer,
+    unpack_step,
+)
 from nokv._ext.db.db import Core
 from nokv.cluster.mvcc import addition, range_steps, steps
 from nokv.cluster.mvcc.locks import decode_lock
@@ -116,6 +124,15 @@ class Step:
         key, _ = self.mutations[0]
         return key
 
+    def encode(self) -> bytes:
+        """Return the bytes of the step. A kind with fields of its own overrides this and `decode`."""
+        return pack_step(self.kind._value_, self.start_ts, self.mutations)
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        """Return the step with these fields. Those that its kind does not use are ignored."""
+        return cls(fields.start_ts, fields.mutations)
+
 
 @dataclass(slots=True)
 class WriteStep(Step):
@@ -151,6 +168,30 @@ class CommitAtOnce(WriteStep):
     value_ttl_ms: int = 0
     """For a commit by value, a time to live for all values that counts from the commit and replaces `expiries`."""
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.waits_for_locks,
+            first=self.value_ttl_ms,
+            second=self.after_ts,
+            expiries=self.expiries,
+            checks=self.checks,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts,
+            fields.mutations,
+            waits_for_locks=fields.flag,
+            value_ttl_ms=fields.first,
+            after_ts=fields.second,
+            expiries=fields.expiries,
+            checks=fields.checks,
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class Prewrite(WriteStep):
@@ -169,6 +210,34 @@ class Prewrite(WriteStep):
     def is_parallel(self) -> bool:
         return self.secondaries is not None
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.waits_for_locks,
+            second=self.after_ts,
+            expiries=self.expiries,
+            checks=self.checks,
+            primary=self.primary,
+            lock_ttl_ms=self.lock_ttl_ms,
+            secondaries=self.secondaries,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts,
+            fields.mutations,
+            waits_for_locks=fields.flag,
+            after_ts=fields.second,
+            expiries=fields.expiries,
+            checks=fields.checks,
+            primary=fields.primary,
+            lock_ttl_ms=fields.lock_ttl_ms,
+            secondaries=fields.secondaries,
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class CommitLocks(Step):
@@ -178,6 +247,15 @@ class CommitLocks(Step):
     commit_ts: int
     records_outcome: bool = False
     """True if a record of the outcome stays at the first key, for the readers that meet the other locks."""
+
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_, self.start_ts, self.mutations, flag=self.records_outcome, first=self.commit_ts
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(fields.start_ts, fields.mutations, records_outcome=fields.flag, commit_ts=fields.first)
 
 
 @dataclass(slots=True)
@@ -195,6 +273,13 @@ class Resolve(Step):
     commit_ts: int
     """The timestamp at which the transaction has committed, or 0 if it was rolled back."""
 
+    def encode(self) -> bytes:
+        return pack_step(self.kind._value_, self.start_ts, self.mutations, first=self.commit_ts)
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(fields.start_ts, fields.mutations, commit_ts=fields.first)
+
 
 @dataclass(slots=True, kw_only=True)
 class CheckStatus(Step):
@@ -208,6 +293,22 @@ class CheckStatus(Step):
     lock_expired: bool = False
     """True if the lock that the caller has met has expired."""
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.lock_expired,
+            first=self.now_ts,
+            second=self.reader_ts,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts, fields.mutations, lock_expired=fields.flag, now_ts=fields.first, reader_ts=fields.second
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class Heartbeat(Step):
@@ -215,6 +316,13 @@ class Heartbeat(Step):
 
     kind = StepKind.HEARTBEAT
     lock_ttl_ms: int
+
+    def encode(self) -> bytes:
+        return pack_step(self.kind._value_, self.start_ts, self.mutations, lock_ttl_ms=self.lock_ttl_ms)
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(fields.start_ts, fields.mutations, lock_ttl_ms=fields.lock_ttl_ms)
 
 
 @dataclass(slots=True)
@@ -235,6 +343,27 @@ class PutIfVersion(Step):
     expiries: dict[bytes, int] = field(default_factory=dict)
     """If the key has a time to live, the Unix time in milliseconds at which its value expires."""
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.expected_token is not None,
+            first=self.expected_version,
+            second=self.expected_token or 0,
+            expiries=self.expiries,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts,
+            fields.mutations,
+            expected_version=fields.first,
+            expected_token=fields.second if fields.flag else None,
+            expiries=fields.expiries,
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class Add(Step):
@@ -253,6 +382,22 @@ class Add(Step):
         _, listed = self.mutations[0]
         return (listed or b"").split(b" ", addition.ADDENDS_MAX)
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.is_int64,
+            first=self.value_ttl_ms,
+            second=self.after_ts,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts, fields.mutations, is_int64=fields.flag, value_ttl_ms=fields.first, after_ts=fields.second
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class LockRanges(Step):
@@ -264,6 +409,26 @@ class LockRanges(Step):
     drops_family: bool = False
     """True if the commit marks the family of the ranges as dropped."""
 
+    def encode(self) -> bytes:
+        return pack_step(
+            self.kind._value_,
+            self.start_ts,
+            self.mutations,
+            flag=self.drops_family,
+            primary=self.primary,
+            lock_ttl_ms=self.lock_ttl_ms,
+        )
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(
+            fields.start_ts,
+            fields.mutations,
+            drops_family=fields.flag,
+            primary=fields.primary,
+            lock_ttl_ms=fields.lock_ttl_ms,
+        )
+
 
 @dataclass(slots=True, kw_only=True)
 class CheckKeys(Step):
@@ -272,6 +437,13 @@ class CheckKeys(Step):
     kind = StepKind.CHECK_KEYS
     lock_expired: bool = False
     """True if the transaction's locks have expired, so that a missing lock rolls it back."""
+
+    def encode(self) -> bytes:
+        return pack_step(self.kind._value_, self.start_ts, self.mutations, flag=self.lock_expired)
+
+    @classmethod
+    def decode(cls, fields: StepFields) -> Self:
+        return cls(fields.start_ts, fields.mutations, lock_expired=fields.flag)
 
 
 @dataclass(slots=True)
@@ -287,9 +459,32 @@ class StepGroup(Step):
     def parts(self) -> Sequence[Step]:
         return self.members
 
+    def encode(self) -> bytes:
+        """Each mutation of an encoded group is the first key of a member, and that member in encoded form."""
+        members = [(member.first_key(b""), member.encode()) for member in self.members]
+        return pack_step(self.kind._value_, self.start_ts, members)
+
 
 _DATED = (StepKind.COMMIT_AT_ONCE, StepKind.PUT_IF_VERSION, StepKind.CHECK_KEYS, StepKind.ADD)
-_KINDS = {kind.value: kind for kind in StepKind}
+_CLASSES: dict[int, type[Step]] = {
+    step_class.kind.value: step_class
+    for step_class in (
+        CommitAtOnce,
+        Prewrite,
+        CommitLocks,
+        RollBack,
+        Resolve,
+        CheckStatus,
+        Heartbeat,
+        Forget,
+        PutIfVersion,
+        LockRanges,
+        StepGroup,
+        CheckKeys,
+        Add,
+    )
+}
+_AT_ONCE = StepKind.COMMIT_AT_ONCE.value
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
 _BAD_GROUP = "malformed step: a group is empty, or holds a step that must be sent alone"
 
@@ -300,122 +495,29 @@ def digest_of(value: bytes | None) -> bytes:
 
 
 # -- the encoding -----------------------------------------------------------------------------------------------------
-# All kinds share one layout. Only `encode_step` and `decode_step` know what its `flag`, `ts` and `reader_ts` hold.
 def encode_step(step: Step) -> bytes:
     """Encode a step. The fields of the layout that its kind does not use are zero or empty."""
-    flag = False
-    ts = reader_ts = ttl_ms = 0
-    primary = b""
-    mutations = step.mutations
-    expiries: dict[bytes, int] = {}
-    checks = secondaries = None
-    if isinstance(step, WriteStep):
-        flag = step.waits_for_locks
-        reader_ts = step.after_ts
-        expiries = step.expiries
-        checks = step.checks
-    if isinstance(step, CommitAtOnce):
-        ts = step.value_ttl_ms
-    elif isinstance(step, Prewrite):
-        ttl_ms = step.lock_ttl_ms
-        primary = step.primary
-        secondaries = step.secondaries
-    elif isinstance(step, CommitLocks):
-        flag = step.records_outcome
-        ts = step.commit_ts
-    elif isinstance(step, PutIfVersion):
-        flag = step.expected_token is not None
-        ts = step.expected_version
-        reader_ts = step.expected_token or 0
-        expiries = step.expiries
-    elif isinstance(step, Resolve):
-        ts = step.commit_ts
-    elif isinstance(step, CheckStatus):
-        flag = step.lock_expired
-        ts = step.now_ts
-        reader_ts = step.reader_ts
-    elif isinstance(step, Heartbeat):
-        ttl_ms = step.lock_ttl_ms
-    elif isinstance(step, LockRanges):
-        flag = step.drops_family
-        ttl_ms = step.lock_ttl_ms
-        primary = step.primary
-    elif isinstance(step, CheckKeys):
-        flag = step.lock_expired
-    elif isinstance(step, Add):
-        flag = step.is_int64
-        ts = step.value_ttl_ms
-        reader_ts = step.after_ts
-    elif isinstance(step, StepGroup):
-        mutations = [(member.first_key(b""), encode_step(member)) for member in step.members]
-    return pack_step(
-        step.kind._value_, flag, step.start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
-    )
+    return step.encode()
+
+
+def encode_blind_commit(
+    start_ts: int, mutations: Sequence[Mutation], checks: dict[bytes, bytes], value_ttl_ms: int, after_ts: int
+) -> bytes:
+    """Return the bytes of a `CommitAtOnce` by value that waits for locks, without the cost of building that step."""
+    return pack_step(_AT_ONCE, start_ts, mutations, flag=True, first=value_ttl_ms, second=after_ts, checks=checks)
 
 
 def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False) -> Step:
-    """Decode a step. Raises UsageError if it is malformed, and KeyNotInRegion if a key is outside [start, end).
-
-    The fields of the layout that the step's kind does not use are ignored.
-    """
+    """Decode a step. Raises UsageError if it is malformed, and KeyNotInRegion if a key is outside [start, end)."""
     fields = unpack_step(data, start, end)
-    number, flag, start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries = fields
-    kind = _KINDS[number]
-    if in_group and (kind not in GROUPED_KINDS or not mutations):
+    step_class = _CLASSES[fields.kind]
+    if in_group and (step_class.kind not in GROUPED_KINDS or not fields.mutations):
         raise UsageError(_BAD_GROUP)
-
-    # Only these two kinds may have checks, and only a prewrite may have secondary keys.
-    if kind is CommitAtOnce.kind and secondaries is None:
-        return CommitAtOnce(
-            start_ts,
-            mutations,
-            waits_for_locks=flag,
-            expiries=expiries,
-            checks=checks,
-            after_ts=reader_ts,
-            value_ttl_ms=ts,
-        )
-    if kind is Prewrite.kind:
-        return Prewrite(
-            start_ts,
-            mutations,
-            waits_for_locks=flag,
-            expiries=expiries,
-            checks=checks,
-            after_ts=reader_ts,
-            primary=primary,
-            lock_ttl_ms=ttl_ms,
-            secondaries=secondaries,
-        )
-
-    if checks is not None or secondaries is not None:
-        raise UsageError("malformed step: this kind has no checks or secondary keys")
-    if kind is StepGroup.kind:
-        if not mutations:
-            raise UsageError(_BAD_GROUP)
-        # Each mutation of a group is the first key of a member, and that member in encoded form.
-        return StepGroup([decode_step(packed or b"", start, end, in_group=True) for _, packed in mutations])
-    if kind is CommitLocks.kind:
-        return CommitLocks(start_ts, mutations, commit_ts=ts, records_outcome=flag)
-    if kind is Forget.kind:
-        return Forget(start_ts, mutations)
-    if kind is PutIfVersion.kind:
-        token = reader_ts if flag else None
-        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_token=token, expiries=expiries)
-    if kind is Add.kind:
-        return Add(start_ts, mutations, is_int64=flag, value_ttl_ms=ts, after_ts=reader_ts)
-    if kind is RollBack.kind:
-        return RollBack(start_ts, mutations)
-    if kind is Resolve.kind:
-        return Resolve(start_ts, mutations, commit_ts=ts)
-    if kind is CheckStatus.kind:
-        return CheckStatus(start_ts, mutations, now_ts=ts, reader_ts=reader_ts, lock_expired=flag)
-    if kind is Heartbeat.kind:
-        return Heartbeat(start_ts, mutations, lock_ttl_ms=ttl_ms)
-    if kind is LockRanges.kind:
-        return LockRanges(start_ts, mutations, primary=primary, lock_ttl_ms=ttl_ms, drops_family=flag)
-    assert kind is CheckKeys.kind
-    return CheckKeys(start_ts, mutations, lock_expired=flag)
+    if step_class is not StepGroup:
+        return step_class.decode(fields)
+    if not fields.mutations:
+        raise UsageError(_BAD_GROUP)
+    return StepGroup([decode_step(packed or b"", start, end, in_group=True) for _, packed in fields.mutations])
 
 
 def check_step(step: Step) -> int:
