@@ -407,12 +407,6 @@ def test_no_module_imports_itself_through_others() -> None:
     graph.prepare()  # A CycleError names the modules.
 
 
-def test_nothing_but_tests_uses_the_fakes() -> None:
-    """The history checkers are no fakes: `nokv check-history` runs them."""
-    users = [imported for imported in _imports() if _folder(imported.path) != "testing"]
-    _report([str(imported) for imported in users if re.match(r"nokv\.testing(?!\.histories)", imported.module)])
-
-
 @functools.cache
 def _says_pure(path: Path) -> bool:
     text = path.read_text() if path.exists() else ""

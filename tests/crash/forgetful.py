@@ -4,7 +4,7 @@ import errno
 import os
 import random
 
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 
 
 class ForgetfulFiles(CrashFiles):

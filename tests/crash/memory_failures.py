@@ -21,7 +21,7 @@ from typing import Any
 
 import nokv
 from nokv.errors import NoKVError
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 
 BASE = {b"k%04d" % i: b"v%d" % i * 20 for i in range(400)}
 OPTIONS: dict[str, Any] = {"write_buffer_bytes": 1 << 16, "wal_segment_bytes": 1 << 16, "block_bytes": 512}

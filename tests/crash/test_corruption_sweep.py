@@ -15,9 +15,9 @@ import pytest
 import nokv
 from nokv.engine.directory.mode import STANDALONE, ModeRecord, write_mode
 from nokv.engine.manifest.log import read_manifest
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.counts import count
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 SECTOR = 512
 OPTIONS = {"wal_segment_bytes": 4096, "write_buffer_bytes": 1 << 20, "block_bytes": 512, "block_cache_bytes": 0}

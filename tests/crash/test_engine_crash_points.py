@@ -11,9 +11,9 @@ from collections.abc import Iterator
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 from tests.counts import count, sampled
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 
 OPERATIONS = count(200, 200, 750)
 IMAGES = count(2, 6, 20)  # crash images per disk operation

@@ -11,10 +11,10 @@ from collections import Counter
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
 from tests.crash.test_engine_crash_points import HISTORY, MAKES_DURABLE, OPERATIONS, OPTIONS, WORKLOAD, carry_out
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 
 KINDS = ("sync", "sync_dir")
 

@@ -15,10 +15,10 @@ import pytest
 import nokv
 from nokv.engine.wal import Wal
 from nokv.env.ports import Buffer, LogFile
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 from tests.counts import count
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 
 STATE = struct.Struct("<QQ")
 

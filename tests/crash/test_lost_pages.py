@@ -9,11 +9,11 @@ import nokv
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.raft.types import Entry, EntryKind, HardState
 from nokv.engine.wal import Wal
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.crash.forgetful import ForgetfulFiles
 from tests.crash.test_engine_crash_points import OPERATIONS, OPTIONS, carry_out
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 
 def opened(files: CrashFiles, durability: str = "process") -> nokv.DB:

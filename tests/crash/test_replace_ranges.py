@@ -9,8 +9,8 @@ import pytest
 import nokv
 from nokv.engine import server_api
 from nokv.engine.sst.external import open_linked
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
 
 RANGES = [("plain", b"020", b"180"), ("write", b"020", None)]
 OPTIONS = {"table_bytes": 2048, "wal_retainers": ("raft",), "wal_segment_bytes": 64 << 10}

@@ -3,8 +3,8 @@
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles, CrashMode
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles, CrashMode
 
 
 def opened(files: CrashFiles, path: str, **more: object) -> nokv.DB:

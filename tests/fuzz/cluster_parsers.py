@@ -62,7 +62,6 @@ from nokv.cluster.raftstore.replica.parts import PartJoiner
 from nokv.cluster.raftstore.topology.snapshots import Staging
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
-from nokv.testing.files import CrashFiles
 from tests.fuzz import (
     backup_lists,
     claim_parsers,
@@ -79,6 +78,7 @@ from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.sites import site_members, sites
 from tests.fuzz.target import Target, put32, seal_tail
 from tests.fuzz.typed_keys import typed_keys
+from tests.support.fakes.files import CrashFiles
 from tests.support.steps import packed_step
 
 # -- commands and versions --------------------------------------------------------------------------------------------

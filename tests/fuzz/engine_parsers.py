@@ -39,10 +39,10 @@ from nokv.engine.sst.external import check_table, decode_families, write_externa
 from nokv.engine.wal import Wal
 from nokv.engine.wal.recovery import recover, segment_name
 from nokv.errors import Corruption, UsageError
-from nokv.testing.files import CrashFiles
 from tests.fuzz import references
 from tests.fuzz.references import LIMIT, Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail, varint
+from tests.support.fakes.files import CrashFiles
 
 
 def memory_of(payload: bytes | memoryview, number: int = 5) -> tuple[MemTable, Core]:

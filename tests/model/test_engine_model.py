@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 import nokv
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.model.store_model import FAMILIES, KEYS, StoreModel, in_order, select, writes
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import draw, knobs
 from tests.support.knobs.table import ENGINE
 

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.counts import count, sampled
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE
 

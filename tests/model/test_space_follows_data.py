@@ -12,7 +12,7 @@ import pytest
 
 import nokv
 from nokv.engine.background.reclaim import Reclaimer
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import knobs
 
 STORE_BYTES = 3_000_000

@@ -41,8 +41,8 @@ from nokv.backup.times import parse_timestamp
 from nokv.cluster.timestamps import physical_ms
 from nokv.env.files import OsFiles
 from nokv.errors import NotAllowed, NotFound, PreconditionFailed, Unavailable
-from nokv.testing.clock import FakeClock
 from tests.sim.values import SimReport, Violation
+from tests.support.fakes.clock import FakeClock
 
 TICK_MS = 250
 TICKS = 70

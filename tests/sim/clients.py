@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.cluster.raft import EntryKind, NodeRole, ProposalDropped, Ready
 from nokv.testing.histories.linearizability import Operation, find_violation, versioned_register_step
-from nokv.testing.history import History
 from tests.sim.values import ELECTION, KEYS, PLAIN, REQUEST, Machine, Pending, SimNode, Violation
+from tests.support.fakes.history import History
 
 if TYPE_CHECKING:
     from tests.sim.raft import RaftSim

@@ -17,8 +17,8 @@ from nokv.cluster.multiraft.wire import CODEC
 from nokv.cluster.raft import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 from nokv.engine.wal.log import Wal
 from nokv.errors import Corruption
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles, CrashMode
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles, CrashMode
 
 GROUP = 1
 HOME = "raft"

@@ -21,9 +21,6 @@ from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
-from nokv.testing.network import SimEndpoint, SimNetwork
 from tests.sim.control.disks import copied, is_outdated
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard, unwind
 from tests.sim.control.node import Process
@@ -31,6 +28,9 @@ from tests.sim.control.transport import Links, RaftPort, RpcNetwork, WorldSchedu
 from tests.sim.control.world import watched_log
 from tests.sim.etcd_leases import LeaseHolders
 from tests.support.etcd_history import Workload
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
+from tests.support.fakes.network import SimEndpoint, SimNetwork
 
 ANONYMOUS = Caller()
 _GUARD = {"key": b"k", "range_end": b"l", "target": "VERSION", "result": "GREATER", "version": -1}

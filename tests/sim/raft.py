@@ -46,7 +46,6 @@ from nokv.cluster.raft import (
 )
 from nokv.cluster.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD
 from nokv.errors import Corruption, InvariantError, ReadOnly
-from nokv.testing.files import CrashPoint
 from tests.sim.checks import Checks
 from tests.sim.clients import Clients
 from tests.sim.disk import CRASHES, NodeDisk
@@ -64,6 +63,7 @@ from tests.sim.values import (
     SimReport,
     Violation,
 )
+from tests.support.fakes.files import CrashPoint
 
 LIVENESS_ELECTIONS = 20
 PROMISE = TICK * (ELECTION_TICKS - 1)

@@ -23,10 +23,10 @@ from nokv.gateways.etcd.member.peers import Introduction, MemberStatus
 from nokv.gateways.etcd.member.requests import answer
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
-from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.sim.control.disks import copied
 from tests.sim.etcd_world import SLOW_WRITE, EtcdWorld, simulate
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, ETCD, RAFT_LOG
 

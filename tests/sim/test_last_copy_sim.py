@@ -14,12 +14,12 @@ from nokv.admin.maintenance.repair import Goal, repair
 from nokv.cluster.keyspace import family_prefix
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import Region
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.repairs import OPERATOR, _links
 from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
+from tests.support.fakes.executor import StepExecutor
 
 CI_SEEDS = 5 * len(PROCEDURES)
 FOUND_AS = {

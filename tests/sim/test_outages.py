@@ -12,7 +12,6 @@ from nokv.errors import Indeterminate, Unavailable
 from nokv.gateways.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.rpc.http2.status import RpcError
-from nokv.testing.network import SimNetwork
 from tests.counts import rest_at_night
 from tests.sim import etcd_liveness
 from tests.sim.cluster.clients import connect
@@ -23,6 +22,7 @@ from tests.sim.control.mutants import planted
 from tests.sim.etcd_world import EtcdWorld
 from tests.sim.outsiders import stutter
 from tests.sim.values import Violation
+from tests.support.fakes.network import SimNetwork
 
 
 def in_cluster(script: Any) -> None:

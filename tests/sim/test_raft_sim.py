@@ -4,7 +4,6 @@ import pytest
 
 from nokv.cluster.raft import ConfState, HardState, Message, RaftSnapshot, SnapshotMetadata
 from nokv.cluster.raft.core import RaftCore
-from nokv.testing.files import CrashPoint
 from tests.counts import sampled
 from tests.sim.__main__ import main, run_mutants
 from tests.sim.disk import NodeDisk
@@ -12,6 +11,7 @@ from tests.sim.mutants import MUTANTS
 from tests.sim.raft import RaftSim
 from tests.sim.seeds import first_found, run_seed
 from tests.sim.values import Bugs, Violation
+from tests.support.fakes.files import CrashPoint
 
 SLICE = 20
 """The number of seeds that `make test` plays."""

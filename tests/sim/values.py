@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from nokv.cluster.raft import ConfState, Message, RawNode
 from nokv.cluster.raft.core import RaftCore
 from nokv.testing.histories.linearizability import Operation
-from nokv.testing.history import Call
 from tests.sim.disk import NodeDisk, Stored, Violation
+from tests.support.fakes.history import Call
 
 __all__ = [
     "ELECTION",

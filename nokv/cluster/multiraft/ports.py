@@ -1,7 +1,7 @@
 """The interfaces between the Ready loop, the network and the owners of groups. All are used on one thread.
 
 `transport.RaftTransport` and the asyncio loop implement them in production. Tests use `SimNetwork` and `SimLoop` from
-`nokv.testing.network`.
+`tests.support.fakes.network`.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,7 +21,7 @@ class TimerHandle(Protocol):
 
 
 class Scheduler(Protocol):
-    """Schedules the host's callbacks. An asyncio event loop and `nokv.testing.network.SimLoop` both qualify."""
+    """Schedules the host's callbacks. An asyncio event loop and `tests.support.fakes.network.SimLoop` both qualify."""
 
     def call_soon(self, callback: Callable[..., Any], /, *args: Any) -> Any: ...
     def call_later(self, delay_s: float, callback: Callable[..., Any], /, *args: Any) -> TimerHandle: ...

@@ -23,7 +23,7 @@ SYNC = re.compile(r"(sync_(dir|directory|file|data|range|folder)|(file|handle|_m
 @functools.cache
 def all_sites():
     """Return the (file, line) of each site, by its name."""
-    files = (file for file in sorted(PACKAGE.rglob("*.py")) if file.parent.name != "testing")
+    files = sorted(PACKAGE.rglob("*.py"))
     return {name: place for file in files for name, place in _sites_of(file).items()}
 
 

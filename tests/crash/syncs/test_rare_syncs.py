@@ -16,9 +16,9 @@ from nokv.engine.wal import Wal
 from nokv.engine.wal.found import store_again
 from nokv.env.files import MappedLogFile
 from nokv.env.whole import replace_file
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.crash.forgetful import ForgetfulFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.support.waiting import until
 
 

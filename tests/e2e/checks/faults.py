@@ -36,8 +36,8 @@ from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, Unavailabl
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.testing.history import History
 from tests.support.admin import AdminClient, RootAdmin
+from tests.support.fakes.history import History
 from tests.support.machine_time import MachineTime
 
 REGION = 1

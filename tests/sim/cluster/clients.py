@@ -20,12 +20,12 @@ from nokv.errors import (
     Indeterminate,
 )
 from nokv.rpc.client import with_cluster
-from nokv.testing.history import Call, History
 from tests.sim.cluster.ordered import NOT_NOW, OrderedLoad
 from tests.sim.cluster.streams import StoreChannel
 from tests.sim.control.host import Life, VirtualLoop
 from tests.sim.control.transport import RpcNetwork
 from tests.sim.values import Violation
+from tests.support.fakes.history import Call, History
 
 REGISTERS = [b"%d-register" % number for number in (0, 4, 8)]
 ACCOUNTS = [b"%d-account" % number for number in range(10)]

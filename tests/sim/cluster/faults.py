@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from nokv.cluster.raftstore.replica.timestamp_gate import OraclePort
-from nokv.testing.files import CrashMode
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.control.node import Process, RootProcess
+from tests.support.fakes.files import CrashMode
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import ClusterSim

@@ -34,13 +34,13 @@ from nokv.cluster.raftstore.data.views import region_ranges
 from nokv.cluster.raftstore.hosting import replicas
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.rpc.region import Region
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.repairs import WAIT_S, RepairSim
 from tests.sim.cluster.world import SMALL_PARTS
 from tests.sim.control.mutants import Patch
 from tests.sim.control.node import Process
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
 
 PROCEDURES = ("catch_up", "rebuild", "merge", "move", "drain", "rollback", "absence")
 KEYS = [b"%d-key-%d" % (digit, number) for digit in range(10) for number in range(4)]

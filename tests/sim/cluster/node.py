@@ -17,15 +17,15 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.errors import Busy, MemberRefused, NoKVError
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import Fault, FaultFiles
-from nokv.testing.files import CrashFiles, CrashMode, CrashPoint
-from nokv.testing.network import SimNetwork
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.streams import StoreChannel
 from tests.sim.control.host import THREAD_HOP_NS, Life, VirtualLoop, unwind
 from tests.sim.control.node import Process, abandon
 from tests.sim.control.transport import RaftPort, RpcNetwork
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import Fault, FaultFiles
+from tests.support.fakes.files import CrashFiles, CrashMode, CrashPoint
+from tests.support.fakes.network import SimNetwork
 
 if TYPE_CHECKING:
     from nokv.cluster.raftstore.replica.peer import StorePeer

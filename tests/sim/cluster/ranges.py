@@ -18,11 +18,11 @@ from nokv.cluster.raftstore.offline import bootstrap
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import Indeterminate, NotFound
 from nokv.rpc.region import Peer, Region
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import NOT_NOW, PADDING, SimClient
 from tests.sim.cluster.operator import REGIONS_MAX, Operator
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
 
 ARCHIVE = Keyspace("archive", 16)
 SHELF = [b"s-%d" % number for number in range(6)]

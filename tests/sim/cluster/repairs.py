@@ -27,13 +27,13 @@ from nokv.admin.maintenance.retire import drain_store, replace_store, retire_sto
 from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.rpc.region import Region, StoreState
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.status import sim_admin, status
 from tests.sim.cluster.world import JUDGE, OPERATOR, ClusterReport, ClusterSim
 from tests.sim.control.mutants import Patch
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
 
 TICK_S = 0.2
 """Slow ticks make the long waits of a repair cheap."""

@@ -30,10 +30,10 @@ from nokv.cluster.raftstore.watch import watchers
 from nokv.cluster.raftstore.watch.indexes import CommitIndexes
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import DeadlineExceeded, FellBehind, Unavailable
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import ACCOUNTS, OPENING, PADDING, SimClient, connect
 from tests.sim.cluster.world import DRIFT, LAST_S, NS, PAUSE_S, ClusterSim
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
 from tests.support.knobs import knobs
 
 RETENTION_S = 9

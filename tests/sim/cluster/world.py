@@ -35,8 +35,6 @@ from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.region import Peer, Region
-from nokv.testing.executor import StepExecutor
-from nokv.testing.network import SimNetwork
 from tests.sim.cluster.checks import ClusterChecks, checked_commits, confirmed_leaders
 from tests.sim.cluster.clients import ACCOUNTS, COUNTERS, OPENING, REGISTERS, SimClient, Told, connect
 from tests.sim.cluster.faults import Faults
@@ -48,6 +46,8 @@ from tests.sim.control.node import CoordinatorProcess, Process, RootProcess
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.network import SimNetwork
 from tests.support.knobs import knobs
 
 NS = 1_000_000_000

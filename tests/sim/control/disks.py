@@ -17,10 +17,10 @@ from nokv.errors import MemberRefused, NoKVError
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.region import Store
-from nokv.testing.files import CrashFiles
 from tests.sim.control.host import Life, discard
 from tests.sim.control.node import RootProcess
 from tests.sim.values import Violation
+from tests.support.fakes.files import CrashFiles
 
 if TYPE_CHECKING:
     from tests.sim.control.world import ControlSim

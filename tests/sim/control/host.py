@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from math import ceil
 from typing import Any
 
-from nokv.testing.files import CrashPoint
+from tests.support.fakes.files import CrashPoint
 
 _LIFE: contextvars.ContextVar[Life] = contextvars.ContextVar("life")
 THREAD_HOP_NS = 1_000_000

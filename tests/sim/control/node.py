@@ -11,13 +11,13 @@ from nokv.cluster.metaroot.events import RootRecord
 from nokv.cluster.metaroot.machine import AppliedBatch, RootMachine
 from nokv.cluster.metaroot.server import ROOT_GROUP_ID, RootConfig, RootServer, ServerPorts
 from nokv.engine.db import DB, _open_databases
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles, CrashMode
-from nokv.testing.network import SimNetwork
 from tests.sim.control.checker import Checker
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard
 from tests.sim.control.transport import RaftPort, RpcNetwork
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles, CrashMode
+from tests.support.fakes.network import SimNetwork
 
 
 class _WatchedMachine(RootMachine):

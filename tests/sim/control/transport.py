@@ -29,8 +29,8 @@ from nokv.rpc.cluster import ClusterId
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.status import EOF, RpcError, StatusCode
 from nokv.rpc.server import refusal_of
-from nokv.testing.network import SimEndpoint, SimNetwork
 from tests.sim.control.host import Life, VirtualLoop
+from tests.support.fakes.network import SimEndpoint, SimNetwork
 
 STREAM_WINDOW = 8
 LATE_S_MAX = 5.0

@@ -22,7 +22,6 @@ from nokv.cluster.coordinator.node import Degraded
 from nokv.cluster.coordinator.server import CoordinatorConfig
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.server import RootConfig
-from nokv.testing.network import SimNetwork
 from tests.sim.control.checker import Checker
 from tests.sim.control.client import SimClient
 from tests.sim.control.disks import DiskFaults
@@ -30,6 +29,7 @@ from tests.sim.control.host import Life, SimClock, VirtualLoop, discard
 from tests.sim.control.node import CoordinatorProcess, Process, RootProcess
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.values import Violation
+from tests.support.fakes.network import SimNetwork
 
 NS = 1_000_000_000
 FAULTS_S = 7.0

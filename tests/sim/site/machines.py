@@ -24,13 +24,13 @@ from nokv.local.ports import RootPlace
 from nokv.local.site import STORE_PORT, Node, Site
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.region import StoreState
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.control.checker import Checker
 from tests.sim.control.host import Life
 from tests.sim.control.node import CoordinatorProcess, Process, RootProcess, abandon
 from tests.sim.site.steps import CURRENT, changing, step
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 if TYPE_CHECKING:
     from tests.sim.site.story import SiteSim

@@ -21,7 +21,6 @@ from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local.cluster import LocalCluster, Options, Outside, ProcessRecord, ProcessSpec, Promotion
 from nokv.local.promote.ports import Destination, RestoreGoal
 from nokv.local.supervisor import Supervisor
-from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.world import OPERATOR
@@ -29,6 +28,7 @@ from tests.sim.control.host import Life
 from tests.sim.site.machines import HEARTBEAT_S, LOOK_S, TICK_S, Server
 from tests.sim.site.steps import CURRENT, changing
 from tests.sim.values import Violation
+from tests.support.fakes.executor import StepExecutor
 
 if TYPE_CHECKING:
     from tests.sim.site.story import SiteSim

@@ -10,11 +10,11 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from nokv.rpc.callers import Endpoint
-from nokv.testing.files import CrashPoint
 from tests.sim.cluster.status import SimNetwork
 from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.host import Life
+from tests.support.fakes.files import CrashPoint
 
 READS = frozenset(
     {

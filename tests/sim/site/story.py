@@ -57,8 +57,6 @@ from nokv.local.restart import rolling_restart
 from nokv.local.restore import fetch_backup, move_into_site
 from nokv.local.site import FORMAT, Site, edit_site
 from nokv.rpc.region import Region
-from nokv.testing.files import CrashPoint
-from nokv.testing.network import SimNetwork as RaftNetwork
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StorePeers
 from tests.sim.cluster.operator import Operator
@@ -71,6 +69,8 @@ from tests.sim.site.machines import SimMachine, SimSite
 from tests.sim.site.source import SimHost
 from tests.sim.site.steps import CURRENT, Interrupt, Steps
 from tests.sim.values import Violation
+from tests.support.fakes.files import CrashPoint
+from tests.support.fakes.network import SimNetwork as RaftNetwork
 
 Command = Callable[[Admin], Awaitable[object]]
 

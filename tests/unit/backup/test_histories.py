@@ -22,9 +22,9 @@ from nokv.backup.restore import restore
 from nokv.backup.times import parse_timestamp
 from nokv.engine.directory.history import read_identity
 from nokv.env.files import OsFiles
-from nokv.testing.clock import FakeClock
 from tests.e2e.helpers.commands import call, ok
 from tests.support.archives import extract
+from tests.support.fakes.clock import FakeClock
 from tests.support.following import following, hurry, restored
 from tests.support.waiting import until
 

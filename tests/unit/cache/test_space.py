@@ -14,7 +14,7 @@ import pytest
 import nokv
 from nokv.cache import space
 from nokv.cache.sweeper import Sweeper, _State
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import knobs
 
 LIMIT = 4 << 20

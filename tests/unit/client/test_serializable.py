@@ -8,9 +8,9 @@ import pytest
 
 import nokv.aio
 from nokv.errors import Conflict
-from nokv.testing.clock import FakeClock
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
+from tests.support.fakes.clock import FakeClock
 
 
 async def rows(source, prefix, **options):

@@ -19,9 +19,9 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.cli.main import run
 from nokv.env.files import OsFiles
 from nokv.env.platform import LINUX
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 
 ROOT = Path(__file__).resolve().parents[3]
 

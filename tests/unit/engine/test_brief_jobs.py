@@ -9,7 +9,7 @@ import nokv
 from nokv.engine.compaction.survey import Survey
 from nokv.engine.shared.tail import Tail
 from nokv.engine.tree.versions import VersionSet
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import knobs
 
 MB = 1_000_000

@@ -15,8 +15,8 @@ import nokv
 import nokv.aio
 from nokv.engine.opening import open_frozen
 from nokv.engine.write import bulk
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
 from tests.unit.engine.stepped_db import SteppedDB
 
 BULK = {"atomic": False, "bulk": True}

@@ -13,7 +13,7 @@ from nokv.engine.background.cooldown import (
     WRITTEN_PER_LOGGED,
     Cooldown,
 )
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import knobs
 from tests.unit.engine.stepped_db import SteppedDB
 

@@ -30,9 +30,9 @@ from nokv.engine.directory.mode import (
     write_mode,
 )
 from nokv.env.files import OsFiles
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 from tests.support.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -16,8 +16,8 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.errors import Conflict, Corruption, InvariantError, NoKVError, UsageError
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 
 def open_db(files: Any, path: str = "db", **options: Any) -> nokv.DB:

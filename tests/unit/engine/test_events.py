@@ -8,9 +8,9 @@ import pytest
 
 import nokv
 from nokv.engine import events
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 
 
 def fill(db, count):

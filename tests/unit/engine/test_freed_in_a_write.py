@@ -7,7 +7,7 @@ import pytest
 import nokv
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.wal.segment import SegmentWriter
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 
 
 def batch(db, key, value):

@@ -16,7 +16,7 @@ import pytest
 import nokv
 from nokv.env.files import OsFiles, hold
 from nokv.env.platform import LINUX
-from nokv.testing.faults import FaultFiles
+from tests.support.fakes.faults import FaultFiles
 from tests.unit.engine.test_processes import run
 
 BUSY = {"write_buffer_bytes": 1 << 16, "wal_segment_bytes": 1 << 16}  # creates many files quickly

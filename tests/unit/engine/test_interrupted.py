@@ -10,7 +10,7 @@ import pytest
 import nokv
 from nokv.env.files import OsFiles, OsWritableFile
 from nokv.errors import UsageError
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 
 ROWS = {b"k%03d" % i: b"v%d" % i for i in range(100)}
 

@@ -9,7 +9,7 @@ import nokv
 from nokv.backup.create import create_from_database
 from nokv.backup.restore import restore
 from nokv.env.files import OsFiles
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 @pytest.mark.parametrize("shared", [False, True])

@@ -11,7 +11,7 @@ from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.sst.external import check_table, open_linked
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 
 SMALL = {"table_bytes": 4096, "value_file_threshold": 1000}
 RANGE = [("plain", b"0200", b"1800")]

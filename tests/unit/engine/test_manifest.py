@@ -9,7 +9,7 @@ from nokv._ext.base.fields import FieldReader
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit, decode_edit, encode_edit
 from nokv.engine.manifest.log import HEADER, ManifestWriter, read_current, read_manifest, write_current
 from nokv.errors import Corruption, NotSupported
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 
 NUMBERS = st.integers(0, 2**64 - 1)
 SEQUENCES = st.integers(0, 2**56 - 1)

@@ -27,8 +27,8 @@ from nokv.engine.write.pause_policy import (
     slice_bytes,
 )
 from nokv.env.files import OsFiles, OsWritableFile
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
 
 CAPACITY = 28 << 20
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 
 
 def make(path: Path) -> dict[bytes, bytes]:

@@ -16,7 +16,7 @@ from nokv._ext.base.prefault import Prefaulter
 from nokv.engine.wal import Wal
 from nokv.env.files import OsFiles
 from nokv.env.platform import LINUX
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.support.sanitizer import own_allocator
 from tests.support.waiting import until
 

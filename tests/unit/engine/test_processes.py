@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 from tests.support.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -16,7 +16,7 @@ from nokv._ext.base.arena import ARENA_CHUNK_BYTES
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch
 from nokv._ext.wal.segment import TYPE_BATCH
 from nokv.engine.write.syncer import sync_action
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 from tests.support.knobs import knobs
 from tests.support.sanitizer import own_allocator
 

@@ -13,9 +13,9 @@ import pytest
 
 import nokv
 from nokv.engine.opening import open_frozen
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 ROOT = Path(__file__).resolve().parents[3]
 SMALL: dict[str, Any] = {

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 
 class BusyClock(FakeClock):

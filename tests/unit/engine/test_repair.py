@@ -14,9 +14,9 @@ from nokv.engine.manifest.log import manifest_number, read_manifest
 from nokv.engine.wal.recovery import recover, segment_number
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles, CrashPoint
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles, CrashPoint
 
 
 def make(path: Path | str, **options: Any) -> dict[bytes, bytes]:

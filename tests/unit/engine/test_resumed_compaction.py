@@ -9,10 +9,10 @@ import pytest
 
 import nokv
 from nokv.env.files import OsFiles
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 from tests.counts import count, sampled
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
 
 OPTIONS = {"table_bytes": 4096, "block_bytes": 512, "l0_files_trigger": 4, "value_file_threshold": 300}
 

@@ -6,9 +6,9 @@ import struct
 import pytest
 
 import nokv
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles, CrashPoint
 from tests.counts import sampled
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles, CrashPoint
 
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"key%04d" % n for n in range(300)]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv._ext.memtable.memtable import MemTable
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 # The common prefix of a block's keys is empty, shorter than the block's header can hold, or longer.
 PREFIXES = [b"", b"user:", b"a prefix that is longer than sixteen bytes:"]

@@ -14,10 +14,10 @@ from nokv.engine.shared.folder import Word
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.env.platform import LINUX
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import knobs
 from tests.support.waiting import until
 from tests.unit.engine.stepped_db import SteppedDB

@@ -8,9 +8,9 @@ import pytest
 
 import nokv
 from nokv.server.metrics import flatten
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 GROUPS = {"entries", "write", "read", "flush", "wal", "compaction", "cache", "values", "lsm"}
 

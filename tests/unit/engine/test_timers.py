@@ -9,9 +9,9 @@ import pytest
 
 import nokv
 from nokv.engine.background.timers import ThreadTimer, TimedAction
-from nokv.testing.clock import FakeClock, FakeSchedulingClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock, FakeSchedulingClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import knobs
 
 

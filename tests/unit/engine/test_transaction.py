@@ -11,9 +11,9 @@ import pytest
 
 import nokv
 from nokv.engine.transaction import Transaction
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.support.another_writer import as_another_writer
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 
 @pytest.fixture

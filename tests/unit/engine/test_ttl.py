@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 import nokv
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT, TTL_MS_LIMIT, decode_batch
 from nokv.errors import Conflict, Corruption, UsageError
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
 from tests.unit.engine.stepped_db import SteppedDB
 
 

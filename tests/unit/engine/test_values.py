@@ -21,9 +21,9 @@ from nokv.engine.compaction.picker import pick_everything
 from nokv.engine.compaction.values import value_name
 from nokv.engine.opening import open_frozen
 from nokv.engine.sst.external import check_group
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 SMALL: dict[str, Any] = {"value_file_threshold": 100, "value_file_bytes": 4096, "durability": "process"}
 SMALL["compression"] = "none"  # these tests count stored bytes; test_table_encodings.py has compressed values

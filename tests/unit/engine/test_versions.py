@@ -24,8 +24,8 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer, Files, WritableFile
 from nokv.errors import Corruption, NotFound, PreconditionFailed, ReadOnly, UsageError
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 
 
 class StrictFiles(CrashFiles):

@@ -29,9 +29,9 @@ from nokv.engine.wal.recovery import WITNESS_NAME, recover, segment_name
 from nokv.env.files import OsFiles
 from nokv.env.platform import LINUX
 from nokv.env.ports import Files, LogFile
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 
 RECORDS = st.lists(
     st.tuples(st.integers(16, 19), st.one_of(st.binary(max_size=60), st.binary(min_size=900))), max_size=40

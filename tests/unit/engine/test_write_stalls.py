@@ -8,7 +8,7 @@ import pytest
 import nokv
 from nokv.engine.access import is_held
 from nokv.env.files import OsFiles
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 from tests.support.waiting import until
 
 

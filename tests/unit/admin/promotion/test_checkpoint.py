@@ -18,7 +18,7 @@ from nokv.admin.promotion.checkpoint import (
     save_checkpoint,
 )
 from nokv.errors import Corruption
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
 
 IDS = st.integers(0, (1 << 64) - 1)
 ROLLOUTS = st.builds(

@@ -24,11 +24,11 @@ from nokv.engine.directory.mode import CLUSTER, ModeRecord, read_mode, write_mod
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import Corruption, ModeError, NoKVError, PreconditionFailed
-from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 from tests.counts import sampled
 from tests.e2e.helpers.commands import ok
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashPoint
 
 DATA = [(b"key %03d" % n, b"value %d" % n * 3) for n in range(120)]
 

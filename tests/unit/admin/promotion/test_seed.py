@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from nokv.admin.promotion.seed import SeedFile, SeedManifest, decode_seed, encode_seed, verify_seed
 from nokv.errors import Corruption
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 
 U64 = st.integers(0, 2**64 - 1)
 HEX = st.binary(max_size=20).map(bytes.hex)

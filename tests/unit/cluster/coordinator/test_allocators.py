@@ -13,7 +13,7 @@ from nokv.cluster.metaroot.events import Allocator, AllocatorFenced
 from nokv.cluster.metaroot.state import RootState
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import PreconditionFailed
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 def test_nothing_before_the_first_fence() -> None:

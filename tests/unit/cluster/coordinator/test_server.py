@@ -41,8 +41,8 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.rpc.region import Peer, Region, RegionEpoch, Store
-from nokv.testing.clock import FakeClock
 from tests.support.addresses import free_addresses
+from tests.support.fakes.clock import FakeClock
 from tests.unit.cluster.metaroot.harness import Roots, eventually, healthy_services
 
 P1, P2 = Peer(11, 1), Peer(12, 2)

@@ -45,8 +45,8 @@ from nokv.cluster.timestamps import compose, physical_ms
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
 from nokv.rpc.region import Peer, Region, RegionEpoch, Store
-from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.metaroot.harness import Roots, eventually
 
 

@@ -15,8 +15,8 @@ from nokv.cluster.metaroot.server import RootServer, ServerPorts
 from nokv.cluster.raft.errors import LogLost
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
 from nokv.rpc.region import Peer, Region, Store
-from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.metaroot.harness import Roots, eventually
 
 pytestmark = pytest.mark.long(ci=True)

@@ -22,8 +22,8 @@ from nokv.cluster.raft.types import (
 )
 from nokv.engine.wal.log import Wal
 from nokv.env.ports import Files
-from nokv.testing.files import CrashFiles
-from nokv.testing.network import SimLoop, SimNetwork
+from tests.support.fakes.files import CrashFiles
+from tests.support.fakes.network import SimLoop, SimNetwork
 
 TICK_S = 0.01
 

@@ -11,7 +11,7 @@ from nokv.cluster.raft.types import Entry, MessageType, NodeRole
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import InvariantError, UsageError
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.multiraft.cluster import HostCluster, Machine, Node
 
 

@@ -19,7 +19,7 @@ from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import InvariantError, UsageError
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.support.memory_storage import MemoryStorage
 
 BIG = 1 << 30

@@ -13,8 +13,8 @@ from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Corruption, InvariantError, ReadOnly, UsageError
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CrashFiles
 
 BIG = 1 << 30
 CONF = ConfState(voters=(1, 2, 3))

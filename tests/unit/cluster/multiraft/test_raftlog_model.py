@@ -13,8 +13,8 @@ from nokv.cluster.raft.types import ConfState, Entry, HardState, SnapshotMetadat
 from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
-from nokv.testing.files import CrashFiles
 from tests.counts import count, sampled
+from tests.support.fakes.files import CrashFiles
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, RAFT_LOG
 

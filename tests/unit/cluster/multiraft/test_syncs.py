@@ -17,7 +17,7 @@ from nokv.cluster.raft.confchange import ConfChange, ConfChangeKind
 from nokv.cluster.raftstore.runtime import ThreadPool
 from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.engine.wal.log import Wal
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.multiraft.cluster import TICK_S, HostCluster, Node
 from tests.unit.cluster.multiraft.test_raftlog import CONF, entries
 

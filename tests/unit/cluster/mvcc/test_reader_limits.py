@@ -15,8 +15,8 @@ from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.cluster.mvcc.requests import Records
 from nokv.cluster.mvcc.view import RegionView, lock_record, versions_of
 from nokv.errors import KeyLocked, NotFound
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 VISIBLE = [(b"a", b"old"), (b"b", b"new"), (b"e", b"new"), (b"g", b"old"), (b"h", b"old"), (b"i", b"new")]
 

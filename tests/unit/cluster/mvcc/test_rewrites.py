@@ -8,8 +8,8 @@ from nokv.cluster.mvcc import MVCC_FAMILIES, MvccReader, ranges
 from nokv.cluster.mvcc.locks import KIND_PUT
 from nokv.cluster.mvcc.ranges import RangeDeletes, RangeKind, RangeRecord, encode_range
 from nokv.cluster.mvcc.view import RegionView
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 
 def tombstone(commit_ts, low=b"b", high=b"m"):

@@ -13,8 +13,8 @@ from nokv._ext.cluster.sweep import sample_keys, sweep
 from nokv._ext.cluster.walk import Walk
 from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 from nokv.errors import Corruption
-from nokv.testing.executor import StepExecutor
 from tests.counts import count
+from tests.support.fakes.executor import StepExecutor
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, STORE
 

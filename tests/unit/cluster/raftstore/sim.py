@@ -27,8 +27,8 @@ from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError
 from nokv.rpc.region import Peer, PeerRole, Region
-from nokv.testing.executor import StepExecutor
-from nokv.testing.network import SimLoop, SimNetwork
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.network import SimLoop, SimNetwork
 
 TICK_S = 0.1
 PROMISE_NS = 900_000_000

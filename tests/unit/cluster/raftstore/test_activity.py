@@ -26,7 +26,7 @@ from nokv.cluster.raftstore.activity.sample import COUNTED_MAX, KEY_BYTES_MAX, K
 from nokv.cluster.raftstore.request import ReadRequest, WatchRequest, WriteRequest
 from nokv.cluster.raftstore.service.reply_buffer import ReplyBuffer
 from nokv.errors import Busy, KeyLocked
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.unit.cluster.raftstore.sim import Sim
 
 

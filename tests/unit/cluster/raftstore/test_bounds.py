@@ -11,8 +11,8 @@ from nokv.cluster.raftstore.replica import parts, timestamp_gate
 from nokv.cluster.raftstore.replica.parts import NO_BATCH, PartJoiner
 from nokv.cluster.raftstore.replica.timestamps import AHEAD_MAX, READ_AHEAD_TS, HeardTimestamps
 from nokv.errors import Busy, Unavailable, UsageError
-from nokv.testing.clock import FakeClock
 from tests.sim.control.host import SimClock, VirtualLoop
+from tests.support.fakes.clock import FakeClock
 
 MS = 1 << 18
 

@@ -20,8 +20,8 @@ from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL
 from nokv.cluster.raftstore.watch import indexes
 from nokv.cluster.raftstore.watch.indexes import FORGET_NS, MARK_NS, CommitIndexes
 from nokv.errors import Busy, Corruption, ReadOnly
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.raftstore.stepped_runtime import SteppedRuntime
 
 

@@ -13,9 +13,9 @@ from nokv.cluster.raftstore.meta.localmeta import ApplyState, decode_applied, en
 from nokv.cluster.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.errors import AmbiguousTimestamp, Busy, DeadlineExceeded, UsageError
-from nokv.testing.clock import FakeClock
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
+from tests.support.fakes.clock import FakeClock
 
 KEYS = [b"0-key", b"z-key"]
 

@@ -24,7 +24,7 @@ from nokv.cluster.raftstore.key_loads import KeyLoad, KeyLoads
 from nokv.cluster.raftstore.kv import checked_reads
 from nokv.cluster.raftstore.kv.spanning_read import NOT_READ
 from nokv.cluster.raftstore.replica import reads as replica_reads
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.executor import StepExecutor
 from tests.support.knobs import knobs
 from tests.unit.cluster.raftstore.sim import Sim
 from tests.unit.cluster.raftstore.test_queue import Gate

@@ -6,7 +6,7 @@ import pytest
 
 from nokv.cluster.raftstore.hosting.leaders import Leaders
 from nokv.rpc.region import Peer
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 @dataclass(eq=False)

@@ -16,8 +16,8 @@ from nokv.cluster.raftstore.meta import collected
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL, encode_record
 from nokv.errors import Corruption
 from nokv.rpc.region import Region
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 
 PUT, DELETE, ROLLBACK = 1, 2, 3
 FAR_MS = 4_000_000_000_000

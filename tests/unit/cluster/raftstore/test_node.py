@@ -49,8 +49,8 @@ from nokv.env.files import OsFiles
 from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, ReadOnly, Unavailable
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, meta_pb2, raft_pb2, raft_pb2_grpc
 from nokv.rpc.region import Peer, Region, Store
-from nokv.testing.faults import FaultFiles
 from tests.support.addresses import free_address
+from tests.support.fakes.faults import FaultFiles
 from tests.support.knobs import knobs
 from tests.unit.cluster.raftstore.sim import submit
 

@@ -6,7 +6,7 @@ from nokv.cluster.control import StoreOperation
 from nokv.cluster.raftstore.operations.runner import OUTCOMES_MAX, OperationRunner
 from nokv.cluster.raftstore.plans.membership import MembersMissing
 from nokv.errors import NotLeader, Unavailable
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 class OperatedStore:

@@ -9,7 +9,7 @@ from nokv.cluster.raftstore.operations.publisher import EventPublisher
 from nokv.cluster.raftstore.topology.outbox import EventOutbox
 from nokv.errors import EpochNotMatch
 from nokv.rpc.region import Region
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 async def test_a_descriptor_that_the_truth_has_passed_is_dropped():

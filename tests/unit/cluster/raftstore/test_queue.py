@@ -39,8 +39,8 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.rpc.region import Region
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.support.steps import decoded_step
 
 MS = 1 << 18

@@ -14,8 +14,8 @@ from nokv.cluster.raftstore.data import scans
 from nokv.cluster.raftstore.replica import parts, reads, step_queue, writes
 from nokv.cluster.raftstore.replica.step_queue import LOCK_WAIT_NS
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, Indeterminate, KeyLocked, NotLeader, RegionNotFound
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.raftstore.test_queue import AT_ONCE, COMMIT, DONE, MS, NOW, PREWRITE, Leader, outcomes, step
 
 IF_VERSION, LOCK_RANGES, RESOLVE = StepKind.PUT_IF_VERSION, StepKind.LOCK_RANGES, StepKind.RESOLVE

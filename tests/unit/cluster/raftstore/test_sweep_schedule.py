@@ -23,10 +23,10 @@ from nokv.cluster.raftstore.service.compaction import compact
 from nokv.cluster.timestamps import compose
 from nokv.errors import Busy
 from nokv.rpc.region import Region
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.raftstore.stepped_runtime import SteppedRuntime
 from tests.unit.engine.test_cold_reads import bytes_read_by, evict, linux
 

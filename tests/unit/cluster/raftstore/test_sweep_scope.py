@@ -13,9 +13,9 @@ from nokv.cluster.raftstore.meta.collected import read_collected
 from nokv.cluster.raftstore.plans.sweeps import MARK_NS
 from nokv.cluster.raftstore.replica.timestamps import PIN_NS
 from nokv.cluster.raftstore.service.compaction import PASSES_MAX, compact
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.raftstore.test_sweep_schedule import SweepingStore
 
 

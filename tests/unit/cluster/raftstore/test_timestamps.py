@@ -4,7 +4,7 @@ import pytest
 
 from nokv.cluster.raftstore.replica.timestamps import READ_AHEAD_TS, HeardTimestamps
 from nokv.errors import Busy, UsageError
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 def test_a_read_may_be_a_minute_ahead() -> None:

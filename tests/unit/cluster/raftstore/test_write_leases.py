@@ -6,8 +6,8 @@ import pytest
 
 from nokv.cluster.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
-from nokv.testing.clock import FakeClock
 from tests.sim.control.host import VirtualLoop
+from tests.support.fakes.clock import FakeClock
 
 MS_NS = 1_000_000
 

@@ -17,9 +17,9 @@ from nokv.cluster.raftstore.replica import step_queue
 from nokv.cluster.raftstore.replica.writes import WriteQueue
 from nokv.cluster.raftstore.request import WriteState
 from nokv.errors import DeadlineExceeded
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.sim.cluster.stage import A, play
+from tests.support.fakes.executor import StepExecutor
+from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.raftstore.sim import Sim
 from tests.unit.cluster.raftstore.test_node import PLAIN, NodeCluster, seed
 from tests.unit.cluster.raftstore.test_queue import AT_ONCE, COMMIT, DONE, NOW, PREWRITE, Leader, outcomes

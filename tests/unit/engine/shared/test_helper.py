@@ -26,7 +26,7 @@ from nokv.engine.shared.maintainer import Setup
 from nokv.engine.tree import ingest
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 from tests.support.waiting import until
 from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, needs_proc
 

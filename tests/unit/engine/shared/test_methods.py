@@ -14,8 +14,8 @@ import pytest
 
 import nokv
 from nokv.engine.shared.folder import Word
-from nokv.testing.clock import FakeClock
 from tests.counts import count
+from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, SHARED
 from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, both_maintainers

@@ -31,7 +31,7 @@ from nokv.gateways.redis.server.gateway import Gateway
 from nokv.gateways.redis.server.listener import RedisServer
 from nokv.gateways.redis.server.sweeper import HOUR_MS, Sweeper
 from nokv.gateways.redis.storage import layout
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.support.waiting import until
 from tests.unit.gateways.redis.wire import Wire, request
 

@@ -13,7 +13,7 @@ from nokv.gateways.redis.core.table import every_command
 from nokv.gateways.redis.server import database
 from nokv.gateways.redis.server.database import DirectoryDatabase
 from nokv.gateways.redis.server.listener import RedisServer
-from nokv.testing.files import CrashFiles
+from tests.support.fakes.files import CrashFiles
 from tests.unit.gateways.redis import differential
 from tests.unit.gateways.redis.wire import Wire
 

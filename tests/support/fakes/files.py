@@ -1,6 +1,6 @@
 """CrashFiles, an in-memory disk that tracks what was synced and can crash at any operation.
 
-It implements `nokv.env.ports.Files`, and tests/unit/testing/test_files.py runs one suite on it and on real files.
+It implements `nokv.env.ports.Files`, and tests/unit/fakes/test_files.py runs one suite on it and on real files.
 `crash_clone(mode, seed)` returns the disk that the next process finds:
 
     process   only the process died: all writes are present, and unsynced ones are still unsynced
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import NoReturn, get_args
 
 from nokv.env.ports import Buffer, DirectoryLock, Files, LogFile, WritableFile
-from nokv.testing.inodes import CrashMode, Directory, Inode, NameChange, Node, after_crash
+from tests.support.fakes.inodes import CrashMode, Directory, Inode, NameChange, Node, after_crash
 
 __all__ = ["CRASH_MODES", "CrashFiles", "CrashMode", "CrashPoint", "Operation"]
 

@@ -17,7 +17,7 @@ from nokv.cluster.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPay
 from nokv.cluster.multiraft.wire import GroupMessage, decode_messages, encode_messages
 from nokv.cluster.raft.types import Message
 from nokv.errors import NoKVError
-from nokv.testing.clock import FakeClock
+from tests.support.fakes.clock import FakeClock
 
 
 class SimHandle:

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from nokv.env.platform import LINUX
 from nokv.env.ports import Files
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
+from tests.support.fakes.faults import FaultFiles
+from tests.support.fakes.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
 
 
 @pytest.fixture(params=["real", "crash", "fault"])

@@ -18,8 +18,6 @@ from typing import Any
 
 from nokv.testing.histories.linearizability import Operation, find_violation, register_step
 
-__all__ = ["Call", "History", "register_step"]
-
 _METHOD = 0  # the position of "get" or "put" in the argument of an operation
 
 

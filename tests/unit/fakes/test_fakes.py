@@ -1,8 +1,8 @@
 import pytest
 
 from nokv.env.ports import Clock, Executor
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
+from tests.support.fakes.clock import FakeClock
+from tests.support.fakes.executor import StepExecutor
 
 
 def test_the_fake_clock_moves_only_when_told() -> None:

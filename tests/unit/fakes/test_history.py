@@ -2,7 +2,7 @@
 
 import itertools
 
-from nokv.testing.history import Call, History
+from tests.support.fakes.history import Call, History
 
 
 class Script:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.testing.network import SimLoop
+from tests.support.fakes.network import SimLoop
 
 
 def loop_with_a_cancelled_timer_first(ran: list[str]) -> SimLoop:
