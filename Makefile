@@ -131,7 +131,7 @@ test-full: build $(VENV)/.test
 	NOKV_TEST_COUNTS=t1 $(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder --timeout 3600 $(PYTEST_ARGS)
 
 demo: build
-	$(PY) scripts/ops/demo.py $(DEMO_ARGS)
+	$(PY) -m scripts.demo $(DEMO_ARGS)
 
 docs: build $(VENV)/.docs
 	$(PY) -m scripts.dev.build_docs

@@ -218,7 +218,6 @@ NO_PROCEDURES = (
     "nokv/cli/",
     "nokv/dashboard/",
     "nokv/local/host.py",
-    "nokv/local/promote/demo.py",
     "nokv/local/promote/host.py",
 )
 # The simulator runs these procedures, which need processes and folders.

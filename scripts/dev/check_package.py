@@ -10,6 +10,7 @@ installs from the clone's git address. It needs the package `build`. If a step i
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -98,8 +99,9 @@ def main() -> int:
 
         installed = install(python, top / "from-wheel", f"nokv[server,shell] @ {wheel.as_uri()}")
         run(installed, "-c", program, cwd=elsewhere)
+        shutil.copytree(clone / "scripts" / "demo", elsewhere / "scripts" / "demo")  # It is no part of the package.
         job = {"DEMO_DATA": str(clone / "docs"), "DEMO_DIR": str(elsewhere / "demo")}
-        run(installed, "-m", "nokv.cli.demo", cwd=elsewhere, **job)
+        run(installed, "-m", "scripts.demo", cwd=elsewhere, **job)
         run(installed.with_name("nokv-redis"), "--help", cwd=elsewhere)
         print("wheel: the embedded example and the main job run")
         run(installed, "-c", "import nokv; nokv.open('in-the-clone').close()", cwd=clone)
@@ -114,7 +116,7 @@ def main() -> int:
                 run(installed.with_name(command), flag, cwd=elsewhere)
         print("git address: the embedded example runs, and the commands answer without their extras")
         run(installed, "-m", "pip", "install", "--disable-pip-version-check", "nokv[server,shell]", cwd=elsewhere)
-        run(installed, "-m", "nokv.cli.demo", cwd=elsewhere, **job | {"DEMO_DIR": str(elsewhere / "again" / "demo")})
+        run(installed, "-m", "scripts.demo", cwd=elsewhere, **job | {"DEMO_DIR": str(elsewhere / "again" / "demo")})
         print("git address: with its extras, the main job runs")
     return 0
 

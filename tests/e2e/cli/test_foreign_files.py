@@ -27,7 +27,7 @@ from nokv.gateways.redis.server.listener import RedisServer
 from nokv.gateways.redis.server.sweeper import Sweeper
 from nokv.local.cluster import LocalCluster
 from nokv.local.etcd import EtcdThread
-from nokv.local.promote.demo import clear
+from scripts.demo.stages import clear
 from tests.e2e.helpers.commands import call
 from tests.support.addresses import free_addresses
 from tests.support.waiting import until

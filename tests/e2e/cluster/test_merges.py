@@ -28,7 +28,7 @@ from nokv.cluster.mvcc.requests import (
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from scripts.demo.stages import Ledger, Writer, verify_entries
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import async_until, until, until_resolved

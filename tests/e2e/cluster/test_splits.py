@@ -14,7 +14,7 @@ from nokv.admin.maintenance.truth import read_truth
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
-from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from scripts.demo.stages import Ledger, Writer, verify_entries
 from tests.e2e.helpers.commands import ok
 from tests.support.admin import AdminClient
 from tests.support.waiting import until_resolved

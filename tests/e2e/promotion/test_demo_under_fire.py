@@ -40,7 +40,7 @@ def running_demo(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     (source / "large").write_bytes(random.Random(1).randbytes(1500 * 1024))
     environment = {**os.environ, "DEMO_DATA": str(source), "DEMO_DIR": str(tmp_path / "demo"), "PYTHONUNBUFFERED": "1"}
     environment.pop("KEEP", None)
-    command = [sys.executable, "-m", "nokv.cli.demo", "--artifacts", str(tmp_path / "artifacts")]
+    command = [sys.executable, "-m", "scripts.demo", "--artifacts", str(tmp_path / "artifacts")]
     demo = subprocess.Popen(
         command,
         env=environment,

@@ -15,11 +15,11 @@ from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.leader import leader_soon
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
-from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
+from scripts.demo.stages import Ledger, Writer, verify_entries
 from tests.e2e.helpers.commands import ok
 from tests.support.admin import entered
 from tests.support.waiting import until
@@ -43,7 +43,7 @@ def source(tmp_path: Path) -> Path:
 @pytest.fixture
 def job(tmp_path: Path, source: Path) -> Iterator[Served]:
     """A promoted directory, served, with two more empty stores running."""
-    from nokv.local.promote.demo import load
+    from scripts.demo.stages import load
 
     ledger = Ledger()
     summary = Summary("test")
@@ -156,7 +156,7 @@ def test_membership_needs_no_coordinator(job: Served, capsys: pytest.CaptureFixt
 def test_the_demo_command(tmp_path: Path, source: Path) -> None:
     environment = {**os.environ, "DEMO_DATA": str(source), "DEMO_DIR": str(tmp_path / "demo")}
     environment.pop("KEEP", None)
-    command = [sys.executable, "-m", "nokv.cli.demo", "--artifacts", str(tmp_path / "artifacts")]
+    command = [sys.executable, "-m", "scripts.demo", "--artifacts", str(tmp_path / "artifacts")]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     summary = json.loads((tmp_path / "artifacts" / "summary.json").read_text())

@@ -17,7 +17,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from scripts.demo.stages import Ledger, Writer, verify_entries
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import until
 

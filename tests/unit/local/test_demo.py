@@ -4,8 +4,8 @@ import pytest
 
 import nokv
 from nokv.errors import NotFound, PreconditionFailed, UsageError
-from nokv.local.promote.demo import Ledger, swap_across, verify_entries
-from nokv.local.promote.demo_data import VALUE_MAX, Counts, default_source, read_entries
+from scripts.demo.data import VALUE_MAX, Counts, default_source, read_entries
+from scripts.demo.stages import Ledger, swap_across, verify_entries
 
 
 def test_directory(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The command behind `make demo` and `python -m nokv.cli.demo`. `nokv/local/promote/demo.py` describes its stages.
+"""The command behind `make demo` and `python -m scripts.demo`. `stages.py` describes its stages.
 
 It reads three environment variables: DEMO_DATA (a directory, a .jsonl or a .csv file; by default Python's standard
 library), DEMO_DIR (by default artifacts/demo) and KEEP=1 (leave the cluster running). It writes summary.json and
@@ -17,12 +17,12 @@ from nokv.cli.main import run_command
 from nokv.cli.output import note, quoted
 from nokv.cli.summary import check_artifacts, summary_text, write_summary
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
-from nokv.local.promote.demo import clear, demo
-from nokv.local.promote.demo_data import default_source
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.host import LocalHost
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
+from scripts.demo.data import default_source
+from scripts.demo.stages import clear, demo
 
 
 @click.command()
@@ -82,4 +82,4 @@ def _command() -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(run_command(main))
+    sys.exit(run_command(main, name="demo"))

@@ -31,9 +31,9 @@ from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.host import await_ready
 from nokv.local.processes import uninterrupted
-from nokv.local.promote.demo_data import Counts, read_entries
 from nokv.local.promote.run import MigrationRun
 from nokv.local.supervisor import Supervisor
+from scripts.demo.data import Counts, read_entries
 
 LOAD_BATCH = 200
 MISSING = b""  # the ledger's fingerprint of a deleted key
