@@ -1,5 +1,5 @@
 """Run `nokv` as `python -m nokv.cli`. `nokv.local` starts servers this way, so that they also run from a checkout."""
 
-from nokv.cli.start import main
+from nokv.cli.main import main
 
 main()

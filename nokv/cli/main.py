@@ -440,14 +440,14 @@ def _run_command(
         if isinstance(stop, SystemExit) and not click_saw_broken_pipe:
             raise
         if not is_output_unread():  # It was another pipe, such as the FILE of an export, which now lacks rows.
-            return report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)
+            return _report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)
         discard_output()  # The reader has all that it wants, so exit silently like other filters.
         return 0
     except (Exception, KeyboardInterrupt) as error:  # the top level reports every error
-        return report_failure(error, argv, report)
+        return _report_failure(error, argv, report)
 
 
-def report_failure(
+def _report_failure(
     error: BaseException, argv: list[str] | None, report: Callable[[NoKVError, str], None] | None = None
 ) -> int:
     """Report the exception that has ended a command, and return its exit code."""
