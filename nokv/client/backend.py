@@ -86,6 +86,9 @@ class Commit(NamedTuple):
     """
     ttl_ms: int = 0
     """For a commit by value of one key, a time to live that counts from the commit."""
+    declared_ts: int = 0
+    """The timestamp at which the client has read the declarations, or 0. A family that is fenced above it refuses the
+    commit with NotFound."""
 
 
 class Claim(Protocol):
@@ -340,8 +343,10 @@ class Backend(ABC):
         """Write in groups, each of which is atomic."""
 
     @abstractmethod
-    async def commit(self, commit: Commit, deadline: float) -> None:
-        """Write atomically. Raise Conflict if `commit.reads`, or without those a written key, may be out of date."""
+    async def commit(self, commit: Commit, deadline: float) -> int:
+        """Write atomically. Raise Conflict if `commit.reads`, or without those a written key, may be out of date.
+
+        Return the commit timestamp, or 0 if the servers have none."""
 
     @abstractmethod
     async def write_expecting(

@@ -246,7 +246,7 @@ class ClusterBackend(Backend):
         return len({route.region.region_id for key in keys if (route := self._find(key)) is not None})
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    async def commit(self, commit: Commit, deadline: float) -> None:
+    async def commit(self, commit: Commit, deadline: float) -> int:
         sender = self.sender
         locks = first = None
         if commit.cleared:
@@ -258,10 +258,12 @@ class ClusterBackend(Backend):
                 result = await self.batcher.send(call)
                 if type(result) is bytes and (commit_ts := done_ts(result)):
                     sender.seen_ts = commit_ts
-                    return
+                    return commit_ts
                 first = (after_ts, result)
-        if commit.writes:
-            sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
+        if not commit.writes:
+            return 0
+        sender.seen_ts = commit_ts = await self._committer(commit, locks).commit(deadline, first)
+        return commit_ts
 
     def pace_transactions(self, keys: Iterable[bytes]) -> None:
         if not self.deadlines.calls_begin_off_loop:  # The threads of a blocking client pace themselves.
@@ -305,7 +307,7 @@ class ClusterBackend(Backend):
         ranges = disjoint([part for bounds in commit.cleared for part in own_ranges(*bounds)])
         if not ranges:
             return commit, None
-        locks = RangeLocks(self.sender, self.steps, ranges, drops=commit.drops)
+        locks = RangeLocks(self.sender, self.steps, ranges, drops=commit.drops, declared_ts=commit.declared_ts)
         if not (commit.has_read and commit.writes):  # blind deletes of one range queue at the same primary key
             primary, _ = ranges[0]  # The first write is the primary key, so a delete of this key goes in front.
             writes = {primary: None} | dict(commit.writes)
@@ -410,6 +412,22 @@ class ClusterBackend(Backend):
 
     async def drop_family(self, name: str, deadline: float) -> None:
         await remove_family(self, name, deadline)
+
+    async def fence(self, space: Keyspace, deadline: float) -> None:
+        """Make a named family refuse every write whose `Commit.declared_ts` was taken before this call.
+
+        When it returns, no such write can commit any more. The time until `deadline` bounds each wait, not their sum.
+        A call that has failed may be repeated. It begins with `check_can_fence`.
+        """
+        from nokv.client.txn.fences import fence
+
+        await fence(self.sender, self.oracle, self.steps, space.bounds(b"", b""), deadline)
+
+    async def check_can_fence(self, deadline: float) -> None:
+        """Raise PreconditionFailed unless every store is known to run a release that can read a fence."""
+        from nokv.client.txn.fences import check_can_fence
+
+        await check_can_fence(self.sender, deadline)
 
     # -- calls that share a request -----------------------------------------------------------------------------------
     async def write_one(self, key: bytes, value: bytes | None, timeout_s: Timeout) -> None:

@@ -18,6 +18,7 @@ LAZY_MODULES = (
     "nokv.client.txn.adding",
     "nokv.client.txn.claims",
     "nokv.client.txn.commit",
+    "nokv.client.txn.fences",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",
     "nokv.client.txn.transaction",

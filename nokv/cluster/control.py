@@ -124,6 +124,8 @@ class StoreReport:
     """The usual time of a sync of its log, or 0 if that is not known."""
     part_bytes: int = 0
     """The store copies a larger region in parts, which join again. It is 0 if no region grows beyond a part."""
+    version: str = ""
+    """The store's release. It is empty for 0.10.0, which cannot read the fences of declared families."""
 
 
 @dataclass(frozen=True, slots=True)

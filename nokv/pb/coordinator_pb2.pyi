@@ -127,7 +127,7 @@ class ScanRegionsResponse(_message.Message):
     def __init__(self, routes: _Optional[_Iterable[_Union[Route, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreStats(_message.Message):
-    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode", "disk_free_bytes", "disk_size_bytes", "sync_us")
+    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode", "disk_free_bytes", "disk_size_bytes", "sync_us", "version")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_COUNT_FIELD_NUMBER: _ClassVar[int]
     LEADER_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,7 @@ class StoreStats(_message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SYNC_US_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     region_count: int
     leader_count: int
@@ -144,7 +145,8 @@ class StoreStats(_message.Message):
     disk_free_bytes: int
     disk_size_bytes: int
     sync_us: int
-    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_size_bytes: _Optional[int] = ..., sync_us: _Optional[int] = ...) -> None: ...
+    version: str
+    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_size_bytes: _Optional[int] = ..., sync_us: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class ReplicaProblem(_message.Message):
     __slots__ = ("region_id", "peer_id", "detail")

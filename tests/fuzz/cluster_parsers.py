@@ -19,6 +19,9 @@ from nokv.cluster.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.cluster.mvcc.changes import decode_page, encode_page
 from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
 from nokv.cluster.mvcc.requests import (
+    CheckLocks,
+    CommitAtOnce,
+    Fence,
     Resolve,
     StepGroup,
     StepKind,
@@ -200,6 +203,9 @@ def steps() -> list[bytes]:
     return [
         step,
         encode_step(Resolve(9, [], commit_ts=0)),
+        encode_step(CommitAtOnce(9, WRITES, checks={b"a": b""}, declared_ts=8)),
+        encode_step(Fence(9, [(b"a", b"b")])),
+        encode_step(CheckLocks(9, [(b"a", b"b")])),
         parallel := packed_step(StepKind.PREWRITE, 9, WRITES, checks={b"a": b"digest"}, secondaries=[b"z", b""]),
         packed_step(StepKind.GROUP, 1, [(b"a", parallel), (b"a", step)]),
         encode_pending(9, [b"z", b""]),

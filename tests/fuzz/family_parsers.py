@@ -1,6 +1,6 @@
 """Fuzz targets for the catalog of families, range records, and a store's list of promoted families."""
 
-from nokv.cluster.keyspace import Catalog, decode_catalog, encode_catalog
+from nokv.cluster.keyspace import Catalog, decode_catalog, encode_catalog, family_prefix
 from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, decode_range, encode_range
 from nokv.cluster.raftstore.data.views import decode_promoted, promoted_record
 from nokv.errors import Corruption
@@ -10,6 +10,7 @@ RECORDS = [
     RangeRecord(RangeKind.LOCK, b"a", b"", 7, 0, b"primary", 3000),
     RangeRecord(RangeKind.TOMBSTONE, b"", b"a longer upper bound", 7, 9),
     RangeRecord(RangeKind.DROPPED, b"12345678", b"2", 7, 9),
+    RangeRecord(RangeKind.FENCE, family_prefix(256), family_prefix(257), 0, 9),
 ]
 
 

@@ -26,4 +26,5 @@ class GroupRun:
         digest_of: Callable[[bytes | None], bytes],
         collected_ts: int,
         now_ms: int,
+        fenced: dict[bytes, int] | None = None,
     ) -> None: ...

@@ -2,8 +2,8 @@
 
 nokv/cluster/mvcc/steps.py defines what every step does. This loop handles only the success of COMMIT_AT_ONCE, PREWRITE, COMMIT
 and FORGET, with the same records and answers. It stops without any effect at a step that meets a lock, a conflict, a
-rollback record or its own earlier attempt, and leaves that step to the caller. The region must have no range records,
-and must not count versions. docs/internals/formats/mvcc.md has the records.
+rollback record, a fence or its own earlier attempt, and leaves that step to the caller. The region must have no other range
+records than fences, and must not count versions. docs/internals/formats/mvcc.md has the records.
 
 A step that this loop completes is called *usual* here, and any other *unusual*. A key is *overtaken* if another transaction
 has committed it since the step's `start_ts`.
@@ -35,6 +35,7 @@ cdef enum:                          # the values of `StepKind` that this module 
 
 cdef enum:
     OUTCOME_DONE = 1                # the outcome in the answer to a step that has succeeded
+    PREFIX_BYTES = 16               # the start of a raw key, which names its family (nokv/cluster/keyspace.py)
     SEEK_KIND = 255                 # a trailer with this kind sorts before all entries with the same sequence
 
 cdef enum:                          # the families, as `pack_records` numbers them
@@ -94,6 +95,7 @@ cdef class GroupRun:
     cdef uint64_t sequence
     cdef uint8_t lock_family, write_family, default_family
     cdef object locked, promoted_get, digest_of
+    cdef dict fenced
 
     def __init__(self, records, uint64_t newest_ts):
         if not isinstance(records, list):
@@ -105,11 +107,12 @@ cdef class GroupRun:
         self.newest_ts = newest_ts
 
     def run_usual(self, steps not None, Store core not None, tuple families not None, locked not None, promoted_get,
-                  digest_of, uint64_t collected_ts, uint64_t now_ms):
+                  digest_of, uint64_t collected_ts, uint64_t now_ms, dict fenced=None):
         """Carry out the steps from the first one without a result on, until one is unusual.
 
         `families` has the engine's ids of lock, write and default. `locked` holds every encoded key that has a lock, and
-        `promoted_get(key)` returns the value of a key without commit records.
+        `promoted_get(key)` returns the value of a key without commit records. `fenced` has the timestamp of each fence,
+        by the prefix of its family.
         """
         cdef Py_ssize_t at = len(self.results), count = len(steps)
         cdef Walker* walker
@@ -121,6 +124,7 @@ cdef class GroupRun:
         self.lock_family, self.write_family, self.default_family = families
         self.core = core
         self.locked = locked
+        self.fenced = fenced
         self.promoted_get = promoted_get
         self.digest_of = digest_of
         view = core._view
@@ -167,6 +171,8 @@ cdef class GroupRun:
             if ts >= TIMESTAMP_LIMIT or not self.commit(mutations, start_ts, ts, step.records_outcome):
                 return UNUSUAL_STEP
         elif (kind == COMMIT_AT_ONCE or kind == PREWRITE) and start_ts >= collected_ts:
+            if self.fenced and self.is_fenced(mutations, step.declared_ts):
+                return UNUSUAL_STEP
             checks = step.checks
             if checks is not None:
                 after_ts = step.after_ts or 1
@@ -203,6 +209,14 @@ cdef class GroupRun:
         return PyList_Append(self.records, (family, key, value))
 
     # -- checks -------------------------------------------------------------------------------------------------------
+    cdef bint is_fenced(self, mutations, declared_ts) except -1:
+        """Return True if one of the keys belongs to a family that is fenced above `declared_ts`."""
+        cdef bytes key
+        for key, _ in mutations:
+            if self.fenced.get(key[:PREFIX_BYTES], 0) > declared_ts:
+                return True
+        return False
+
     cdef list check(self, mutations, dict checks, uint64_t start_ts, uint64_t after_ts, uint64_t commit_ts):
         """Return the written keys that are overtaken, or None if a key is unusual or has another value than in `checks`."""
         cdef list overtaken = []

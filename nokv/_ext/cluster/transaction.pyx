@@ -27,11 +27,12 @@ cdef enum:
     BATCH_RECORDS = 19
     STEP_COMMIT_AT_ONCE = 1
     STEP_PREWRITE = 2
-    STEP_LAST = 13                  # the greatest kind of step that this release knows
+    STEP_LAST = 15                  # the greatest kind of step that this release knows
     FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/cluster/mvcc/requests.py)
     FLAG_BY_VALUE = 2               # the step has checks
     FLAG_PARALLEL = 4               # the step has a list of secondary keys
-    FLAGS_KNOWN = 7
+    FLAG_DECLARED = 8               # the step ends with its declared_ts
+    FLAGS_KNOWN = 15
     OUTCOME_DONE = 1
     OUTCOME_LAST = 8
     RECORD_KEY_MAX = 65536          # the longest key that the engine accepts
@@ -78,14 +79,15 @@ cdef class StepFields:
 
     cdef readonly int kind
     cdef readonly bint flag
-    cdef readonly uint64_t start_ts, first, second, lock_ttl_ms
+    cdef readonly uint64_t start_ts, first, second, lock_ttl_ms, declared_ts
     cdef readonly bytes primary
     cdef readonly list mutations, secondaries
     cdef readonly dict expiries, checks
 
 
 def pack_step(int kind, uint64_t start_ts, mutations not None, *, bint flag=False, uint64_t first=0, uint64_t second=0,
-              uint64_t lock_ttl_ms=0, bytes primary not None=b"", dict expiries=None, dict checks=None, list secondaries=None):
+              uint64_t lock_ttl_ms=0, bytes primary not None=b"", dict expiries=None, dict checks=None, list secondaries=None,
+              uint64_t declared_ts=0):
     """Pack a step. `mutations` is a sized iterable of (key, value or None). `expiries` maps keys to Unix milliseconds.
 
     `checks` maps keys to the digests of their expected values. `flag`, `first` and `second` are operands, which only the
@@ -95,7 +97,8 @@ def pack_step(int kind, uint64_t start_ts, mutations not None, *, bint flag=Fals
     cdef bytes key, value
     cdef uint64_t expires_ms
     packer.byte(kind)
-    packer.byte(flag | (0 if checks is None else FLAG_BY_VALUE) | (0 if secondaries is None else FLAG_PARALLEL))
+    packer.byte(flag | (0 if checks is None else FLAG_BY_VALUE) | (0 if secondaries is None else FLAG_PARALLEL)
+                | (FLAG_DECLARED if declared_ts else 0))
     packer.fixed64(start_ts)
     packer.fixed64(first)
     packer.fixed64(second)
@@ -122,6 +125,8 @@ def pack_step(int kind, uint64_t start_ts, mutations not None, *, bint flag=Fals
         packer.varint(len(secondaries))
         for key in secondaries:
             _pack_bytes(packer, key)
+    if declared_ts:
+        packer.fixed64(declared_ts)
     return packer.seal()
 
 
@@ -177,7 +182,7 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
         else:
             raise _malformed("step")
 
-    # 3. The optional lists. Secondary keys may belong to other regions.
+    # 3. The optional fields. Secondary keys may belong to other regions.
     if flags & FLAG_BY_VALUE:
         checks = {}
         if not read_varint(&r, &count) or count > COMMANDS_MAX:
@@ -196,6 +201,8 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
             if not read_bytes(&r, &key, &key_size) or key_size > WRITE_KEY_BYTES_MAX:
                 raise _malformed("step")
             secondaries.append(key[:key_size])
+    if flags & FLAG_DECLARED and not (read_fixed64(&r, &step.declared_ts) and step.declared_ts):
+        raise _malformed("step")
     if left(&r):
         raise _malformed("step")
     if expiries and len(dict(mutations)) < len(mutations):

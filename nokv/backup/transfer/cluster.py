@@ -201,7 +201,8 @@ class AsyncClusterRows:
             began_s = asyncio.get_running_loop().time()
             commit = Commit(sorted(writes.items()), expiries, await backend.begin(deadline), began_s, has_read=False)
             try:
-                return await backend.commit(commit, deadline)
+                await backend.commit(commit, deadline)
+                return
             except Conflict as error:
                 await backend.deadlines.pause(backoff, deadline, error)
 

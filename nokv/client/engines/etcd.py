@@ -145,7 +145,7 @@ class EtcdBackend(EngineBackend):
     async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         await self._write_if([], [], {}, self.deadlines.deadline(timeout_s), cleared=[(low, high)])
 
-    async def commit(self, commit: Commit, deadline: float) -> None:
+    async def commit(self, commit: Commit, deadline: float) -> int:
         """Commit with one etcd transaction, on the condition that what was read is as it was in the snapshot."""
         self._check(commit.writes, commit.expiries)
         writes = list(dict(commit.writes).items())
@@ -170,6 +170,7 @@ class EtcdBackend(EngineBackend):
             raise
         if not answer.succeeded:
             raise _conflict(conditions, answer)
+        return 0
 
     async def _conditions(self, commit: Commit, deadline: float) -> list[pb.Compare]:
         """Return conditions which hold while the transaction's reads are unchanged.

@@ -233,7 +233,7 @@ class TikvBackend(EngineBackend):
             deadline = self.deadlines.deadline(self.deadlines.timeout(timeout_s) * groups)
             await self._write_group([(key, None) for key in keys], {}, deadline)
 
-    async def commit(self, commit: Commit, deadline: float) -> None:
+    async def commit(self, commit: Commit, deadline: float) -> int:
         """Commit the writes, and lock the keys that were only read, so that TiKV checks those for conflicts too."""
         assert isinstance(commit.hold, _Begun)
         self._check(commit.writes, commit.expiries)
@@ -249,6 +249,7 @@ class TikvBackend(EngineBackend):
             # A key that cannot be written needs no lock.
             locked = [key for key in reads.values if key not in writes and 0 < len(key) <= KEY_BYTES_MAX]
             await self._send(commit.hold, list(writes.items()), deadline, locked=locked)
+        return 0
 
     async def _send(
         self, begun: _Begun, writes: Sequence[Write], deadline: float, *, locked: Sequence[bytes] = ()

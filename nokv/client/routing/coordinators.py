@@ -83,6 +83,13 @@ class Coordinators:
         answer = await self._call("ScanRegions", request, timeout_s)
         return [_route(route) for route in answer.routes] if answer is not None else []
 
+    async def stores(self, timeout_s: float) -> list[coordinator_pb2.StoreView]:
+        """Return the stores of the cluster, each with the content of its last heartbeat."""
+        answer = await self._call("ListStores", coordinator_pb2.ListStoresRequest(), timeout_s)
+        if answer is None or not answer.stores:
+            raise Unavailable("no coordinator knows the stores")
+        return list(answer.stores)
+
     async def timestamps(
         self, count: int, timeout_s: float, hold_ms: int = 0, purpose: coordinator_pb2.TsoPurpose = _FOR_READS
     ) -> int:

@@ -250,7 +250,11 @@ class Committer:
     def _at_once_step(self) -> CommitAtOnce:
         """Return the step that commits all writes in one region, without locks."""
         step = CommitAtOnce(
-            self._start_ts, self._writes, waits_for_locks=not self._has_read, expiries=self._expiries_of(self._writes)
+            self._start_ts,
+            self._writes,
+            waits_for_locks=not self._has_read,
+            expiries=self._expiries_of(self._writes),
+            declared_ts=self._commit.declared_ts,
         )
         if self._values is not None:
             step.waits_for_locks = True  # it holds no lock, so it may wait for one
@@ -474,6 +478,7 @@ class Committer:
             lock_ttl_ms=self._ttl_ms(),
             waits_for_locks=not self._has_read,
             expiries=self._expiries_of(writes),
+            declared_ts=self._commit.declared_ts,
         )
         if self._values is not None:
             step.after_ts = self._after_ts

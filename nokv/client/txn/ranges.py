@@ -23,10 +23,13 @@ RegionAction = Callable[[Route, list[KeyRange]], Awaitable[None]]
 class RangeLocks:
     """The range locks of one transaction.
 
-    `ranges` are disjoint raw ranges. With `drops`, the commit marks their family as dropped.
+    `ranges` are disjoint raw ranges. With `drops`, the commit marks their family as dropped. `declared_ts` is that
+    of the `Commit`.
     """
 
-    def __init__(self, sender: Sender, steps: Steps, ranges: Sequence[KeyRange], *, drops: bool = False) -> None:
+    def __init__(
+        self, sender: Sender, steps: Steps, ranges: Sequence[KeyRange], *, drops: bool = False, declared_ts: int = 0
+    ) -> None:
         longest = max(len(bound) for part in ranges for bound in part)
         if longest > WRITE_KEY_MAX:
             raise UsageError(f"a bound of a range has at most {WRITE_KEY_MAX:,} bytes in a cluster, not {longest:,}")
@@ -34,6 +37,7 @@ class RangeLocks:
         self._steps = steps
         self._ranges = ranges
         self._drops = drops
+        self._declared_ts = declared_ts
 
     async def lock(
         self,
@@ -51,7 +55,14 @@ class RangeLocks:
 
         async def act(route: Route, parts: list[KeyRange]) -> None:
             nonlocal earliest
-            step = LockRanges(start_ts, parts, primary=primary, lock_ttl_ms=ttl_ms(), drops_family=self._drops)
+            step = LockRanges(
+                start_ts,
+                parts,
+                primary=primary,
+                lock_ttl_ms=ttl_ms(),
+                drops_family=self._drops,
+                declared_ts=self._declared_ts,
+            )
             try:
                 answer = await self._steps.ask(route, step, deadline)
             except Again as again:

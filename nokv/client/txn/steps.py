@@ -157,7 +157,7 @@ class Steps:
         checks = {}
         for key, value in (commit.values or {}).items():
             checks[key] = digest_of(value)
-        packed = encode_blind_commit(commit.hold.timestamp, writes, checks, commit.ttl_ms, after_ts)
+        packed = encode_blind_commit(commit.hold.timestamp, writes, checks, commit.ttl_ms, after_ts, commit.declared_ts)
         return Call(CallKind.STEP, route, (first_key, packed), len(packed), deadline)
 
     async def once(self, route: Route, step: Step, deadline: float, doubt: Doubt) -> Answer | None:

@@ -73,6 +73,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     """
     lost_writes: Iterable[bytes] = ()
     """The raw keys that the transaction would have written, once its commit has raised Conflict."""
+    commit_ts: int = 0
+    """The timestamp of the commit. It stays 0 if nothing was written, or if the servers have no such timestamps."""
     _block: Scope | None = None  # the scope of `with` or `async with`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
@@ -547,7 +549,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             while True:
                 try:
                     if commit.writes or commit.cleared:
-                        await backend.commit(commit, deadline)
+                        self.commit_ts = await backend.commit(commit, deadline)
                     return
                 except Conflict as error:
                     # If the key in conflict was not read, the program would have made the same writes later.

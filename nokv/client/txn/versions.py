@@ -23,7 +23,7 @@ from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.cluster.mvcc.requests import PutIfVersion
 from nokv.cluster.mvcc.steps import Answer, Outcome
-from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
+from nokv.errors import AmbiguousTimestamp, Conflict, Corruption, PreconditionFailed
 
 VERSION_BYTES = 8
 """A scan for versions returns each value behind its version, a big-endian number of this size."""
@@ -60,15 +60,8 @@ async def get_versioned(
                 raise
             return None  # a read at a timestamp passes the locks of later transactions
 
-        # A scan's result is (pairs, more follow). Anything else becomes a value that is too short, and is refused.
-        values = [value for _, value in result[0]] if isinstance(result, tuple) else [b""]
-        if any(len(value) < VERSION_BYTES for value in values):
-            raise Corruption("a read of a version was answered with something else")
-        if not values:
-            return None, 0
-        stored = values[0]
-        number = int.from_bytes(stored[:VERSION_BYTES], "big")
-        return stored[VERSION_BYTES:], _version(number, reply.commit_ts, unique=unique)
+        value, version = _versioned_value(result, reply.commit_ts)
+        return (None, 0) if value is None else (value, version.stamp if unique else version)
 
     # Try without a timestamp (0) first, which saves the request to a coordinator.
     versioned = await sender.at(key, partial(read, 0), deadline)
@@ -105,6 +98,35 @@ async def version_tokens_of(sender: Sender, keys: Sequence[bytes], read_ts: int,
             task.cancel()
 
 
+async def check_version_at(
+    sender: Sender, key: bytes, expected: int, read_ts: int, deadline: float, *, unique: bool
+) -> int:
+    """Raise the Conflict of `write_expecting` unless the key has the expected version at `read_ts`. Return its count.
+
+    This lets a transaction with the snapshot `read_ts` make such a write. It must also read and write the key, so that
+    any other write of it is a conflict. `version_after` then gives the new version.
+    """
+
+    async def read(route: Route) -> Version:
+        commands = pack_scan(key, key + b"\0", 1, versions=True)
+        reply, packed = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
+        (result,) = results_of(packed, 1)
+        _, version = _versioned_value(result, reply.commit_ts)
+        return version
+
+    found = await sender.at(key, read, deadline, read_ts=read_ts)
+    wanted = _wanted(expected, unique=unique)
+    is_expected = found.stamp == wanted.stamp if _is_by_token(wanted) else found == wanted
+    if not is_expected:
+        raise _mismatch(key, found, expected, unique=unique)
+    return int(found)
+
+
+def version_after(count: int, commit_ts: int, *, unique: bool) -> int:
+    """Return the version of a value that was put at `commit_ts`. `count` is the result of `check_version_at`."""
+    return _version(count + 1, commit_ts, unique=unique)
+
+
 async def write_expecting(
     sender: Sender,
     oracle: Oracle,
@@ -124,16 +146,14 @@ async def write_expecting(
     """
     check_step_sizes([(key, value)])
 
-    # 1. Bring the expectation into one form: a count, and a token if the caller has one.
-    if unique and not isinstance(expected, Version):
-        wanted = Version(VERSION_MAX if expected else 0, expected)  # A unique version is a token, and has no count.
-    else:
-        wanted = expected if isinstance(expected, Version) else Version(expected)
+    # 1. Bring the expectation into one form.
+    wanted = _wanted(expected, unique=unique)
+    by_token = _is_by_token(wanted)
 
     # 2. A commit id, which is a recent timestamp from a stock, usually saves the request to a coordinator. But without
     # a version token, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
-    if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
+    if by_token and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
 
     # 3. Send the step. If its timestamp is too early for the key, send another with a new timestamp.
@@ -144,7 +164,6 @@ async def write_expecting(
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
         now_ms = hold.time_ms + int((sender.deadlines.now() - began_s) * 1000)
         expiries = {} if ttl_ms is None else {key: expiry_after(now_ms, ttl_ms)}
-        by_token = bool(wanted.stamp) or wanted == 0
         step = PutIfVersion(
             hold.timestamp,
             [(key, value)],
@@ -158,16 +177,47 @@ async def write_expecting(
             hold.released = True
 
         if answer.outcome is Outcome.CONFLICT:
-            error = wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
-            if unique and wanted.stamp == answer.version != 0:
-                error.add_note(COUNTED_NOTE)
-            raise error
+            raise _mismatch(key, Version(answer.version, answer.ts), expected, unique=unique)
         if answer.outcome is not Outcome.TOO_EARLY:  # it has been committed
             sender.seen_ts = answer.ts
             return 0 if value is None else _version(answer.version, answer.ts, unique=unique)
         if has_commit_id:
             steps.ids_were_too_old()
         hold = None
+
+
+def _versioned_value(result: object, token: int) -> tuple[bytes | None, Version]:
+    """Return the value and the version from the result of a scan for the version of one key."""
+    # A scan's result is (pairs, more follow). Anything else becomes a value that is too short, and is refused.
+    values = [value for _, value in result[0]] if isinstance(result, tuple) else [b""]
+    if any(len(value) < VERSION_BYTES for value in values):
+        raise Corruption("a read of a version was answered with something else")
+    if not values:
+        return None, Version(0)
+    stored = values[0]
+    return stored[VERSION_BYTES:], Version(int.from_bytes(stored[:VERSION_BYTES], "big"), token)
+
+
+def _wanted(expected: int, *, unique: bool) -> Version:
+    """Return an expected version as a count, with a token if the caller has one."""
+    if isinstance(expected, Version):
+        return expected
+    if unique:
+        return Version(VERSION_MAX if expected else 0, expected)  # A unique version is a token, and has no count.
+    return Version(expected)
+
+
+def _is_by_token(wanted: Version) -> bool:
+    """Return True if the token of `wanted` is compared, and False if its count is."""
+    return bool(wanted.stamp) or wanted == 0
+
+
+def _mismatch(key: bytes, found: Version, expected: int, *, unique: bool) -> Conflict:
+    """Return the error for a key that does not have the expected version."""
+    error = wrong_version(key, found.stamp if unique else found, expected)
+    if unique and _wanted(expected, unique=unique).stamp == found != 0:
+        error.add_note(COUNTED_NOTE)
+    return error
 
 
 def _version(number: int, token: int, *, unique: bool) -> int:

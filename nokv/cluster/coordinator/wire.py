@@ -144,6 +144,7 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         disk_free_bytes=stats.disk_free_bytes,
         disk_size_bytes=stats.disk_size_bytes,
         sync_us=stats.sync_us,
+        version=stats.version[:LABEL_CHARS_MAX],
         number=message.number,
         part_bytes=message.part_bytes,
         operations_per_s=message.operations_per_s if message.HasField("operations_per_s") else None,
@@ -216,6 +217,7 @@ def _stats_to_pb(report: StoreReport) -> coordinator_pb2.StoreStats:
         disk_free_bytes=report.disk_free_bytes,
         disk_size_bytes=report.disk_size_bytes,
         sync_us=report.sync_us,
+        version=report.version,
     )
 
 

@@ -92,3 +92,5 @@ def resolve_ranges(view: RegionView, batch: Batch, *, start_ts: int, commit_ts: 
             dropped = [replace(tombstone, kind=RangeKind.DROPPED)] if lock.kind is RangeKind.DROP_LOCK else []
             for record in (tombstone, *dropped):
                 batch.put(record.key, encode_range(record), FAMILY_LOCK)
+            for fence in view.ranges.fences_in(lock.low, lock.high) if dropped else ():
+                batch.delete(fence.key, FAMILY_LOCK)

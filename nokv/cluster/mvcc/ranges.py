@@ -6,6 +6,7 @@ its commit timestamp. The newest such timestamp that applies to a key is the key
 
 The records are stored in the family `lock` under their lower bound, and never reach beyond their region. So snapshots
 and merges carry them like any other key, and only a split has to cut them. `RangeDeletes` is their index in memory.
+The fences of declared families (fences.py) are such records too.
 
 See docs/internals/formats/families.md.
 """
@@ -47,6 +48,8 @@ class RangeKind(IntEnum):
     TOMBSTONE = 3
     DROPPED = 4
     """Marks a dropped family forever, so that stale handles of it are refused."""
+    FENCE = 5
+    """Refuses the writes of clients that have read the declarations before `commit_ts` (fences.py)."""
 
 
 @dataclass(slots=True)
@@ -103,7 +106,17 @@ def decode_range(key: bytes, value: bytes) -> RangeRecord:
     is_lock = kind in (RangeKind.LOCK, RangeKind.DROP_LOCK)
     if is_lock != (commit_ts == 0):  # Locks have no commit timestamp, and all other kinds have one.
         raise _malformed(value)
+    if kind is RangeKind.FENCE and not (low.startswith(RESERVED) and len(low) >= PREFIX_BYTES):
+        raise _malformed(value)
     return record
+
+
+def stale_declaration() -> NotFound:
+    """Return the error for a write that a fence refuses. The wire has no field for a hint, so it is in the message."""
+    return NotFound(
+        "the family is declared, and this client does not know its newest declaration; "
+        "write to it with the Python client of release 0.11.0 or later"
+    )
 
 
 def _malformed(value: bytes) -> Corruption:
@@ -212,15 +225,20 @@ class Rewrites:
 
 
 class RangeDeletes:
-    """The range records of one region. The owner calls `apply` for every record that it writes or deletes."""
+    """The range records of one region. The owner calls `apply` for every record that it writes or deletes.
 
-    __slots__ = ("_added", "_dropped", "_floors", "locks", "records", "rewrites", "tombstones")
+    `fences` are kept apart from the other `records`, because they hide nothing, and so switch no fast path off.
+    """
+
+    __slots__ = ("_added", "_dropped", "_floors", "fenced", "fences", "locks", "records", "rewrites", "tombstones")
 
     def __init__(self, stored: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """Load the range records from `stored`, the region's pairs in the family `lock`."""
         self.records: dict[bytes, RangeRecord] = {}
         self.locks: dict[bytes, RangeRecord] = {}
         self.tombstones: dict[bytes, RangeRecord] = {}
+        self.fences: dict[bytes, RangeRecord] = {}
+        self.fenced: dict[bytes, int] = {}  # prefix of a family -> timestamp of its highest fence
         self._dropped: dict[bytes, int] = {}  # prefix of a family -> commit_ts of its drop
         self._floors: _Floors | None = None  # rebuilt on demand after a tombstone has been removed
         self._added: list[RangeRecord] = []  # since the last call of `written`
@@ -236,9 +254,16 @@ class RangeDeletes:
         self.locks.pop(key, None)
         if self.tombstones.pop(key, None) is not None:
             self._floors = None
+        if (fence := self.fences.pop(key, None)) is not None:
+            self._index_fences(fence.low)
         if value is None:
             return
-        record = self.records[key] = decode_range(key, value)
+        record = decode_range(key, value)
+        if record.kind is RangeKind.FENCE:
+            self.fences[key] = record
+            self._index_fences(record.low)
+            return
+        self.records[key] = record
         self._added.append(record)
         if record.kind is RangeKind.DROPPED:
             self._dropped[record.low[:PREFIX_BYTES]] = record.commit_ts
@@ -248,6 +273,19 @@ class RangeDeletes:
                 self._floors.add(record)
         else:
             self.locks[key] = record
+
+    def _index_fences(self, key: bytes) -> None:
+        """Update `fenced` for the family of this raw key. After a merge, a family may have several fences."""
+        prefix = key[:PREFIX_BYTES]
+        timestamps = [fence.commit_ts for fence in self.fences.values() if fence.low.startswith(prefix)]
+        if timestamps:
+            self.fenced[prefix] = max(timestamps)
+        else:
+            del self.fenced[prefix]
+
+    def stored(self) -> dict[bytes, RangeRecord]:
+        """Return all records by their keys, including the fences."""
+        return self.records | self.fences
 
     def written(self, keys: Iterable[bytes], ts_before: int) -> None:
         """Keep `rewrites` up to date. While there are `records`, the owner calls this after each batch of commits.
@@ -273,7 +311,7 @@ class RangeDeletes:
     def cut(self, border: bytes) -> list[tuple[bytes, bytes | None]]:
         """Return the deletes and puts after which no record reaches across the key `border`."""
         changes: list[tuple[bytes, bytes | None]] = []
-        for key, record in self.records.items():
+        for key, record in self.stored().items():
             if record.low < border and (not record.high or border < record.high):
                 changes.append((key, None))
                 halves = replace(record, high=border), replace(record, low=border)
@@ -281,12 +319,23 @@ class RangeDeletes:
         return changes
 
     # -- for readers and writers --------------------------------------------------------------------------------------
-    def may_name_dropped(self, groups: Iterable[bytes]) -> bool:
-        """Return False if no key in these packed groups belongs to a dropped family. It does not unpack them."""
-        if not self._dropped:
+    def may_refuse(self, groups: Iterable[bytes]) -> bool:
+        """Return False if no key in these packed groups is of a dropped or fenced family. It does not unpack them."""
+        if not self._dropped and not self.fenced:
             return False
-        prefixes = (RESERVED + number for group in groups for number in _FAMILY_IDS.findall(group))
-        return not self._dropped.keys().isdisjoint(prefixes)
+        prefixes = {RESERVED + number for group in groups for number in _FAMILY_IDS.findall(group)}
+        return any(prefix in self._dropped or prefix in self.fenced for prefix in prefixes)
+
+    def fences_in(self, low: bytes, high: bytes) -> list[RangeRecord]:
+        """Return the fences that overlap [low, high)."""
+        return [fence for fence in self.fences.values() if intersection(low, high, fence.low, fence.high)]
+
+    def check_not_fenced(self, keys: Iterable[bytes], declared_ts: int) -> None:
+        """Raise NotFound if one of these raw keys belongs to a family that is fenced above `declared_ts`."""
+        if self.fenced:
+            for key in keys:
+                if self.fenced.get(key[:PREFIX_BYTES], 0) > declared_ts:
+                    raise stale_declaration()
 
     def lock_in(self, low: bytes, high: bytes, ts: int, passing: Container[int]) -> tuple[bytes, bytes] | None:
         """Return a range-locked key of [low, high) with its lock record, or None.

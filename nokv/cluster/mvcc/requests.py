@@ -31,8 +31,10 @@ from nokv._ext.cluster.transaction import (
     unpack_step,
 )
 from nokv._ext.db.db import Core
-from nokv.cluster.mvcc import addition, range_steps, steps
+from nokv.cluster.keyspace import KeyRange
+from nokv.cluster.mvcc import addition, fences, range_steps, steps
 from nokv.cluster.mvcc.locks import decode_lock
+from nokv.cluster.mvcc.ranges import RangeDeletes
 from nokv.cluster.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader, ReadView
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
 from nokv.cluster.mvcc.view import RegionView
@@ -63,6 +65,8 @@ class StepKind(Enum):
     GROUP = 11
     CHECK_KEYS = 12
     ADD = 13
+    FENCE = 14
+    CHECK_LOCKS = 15
 
 
 GROUPED_KINDS = (
@@ -153,6 +157,8 @@ class WriteStep(Step):
     """
     after_ts: int = 0
     """For a commit by value, a timestamp that the cluster had reached before the first attempt."""
+    declared_ts: int = 0
+    """The timestamp at which the client has read the declarations of the families (fences.py), or 0."""
 
     @property
     def is_blind(self) -> bool:
@@ -178,6 +184,7 @@ class CommitAtOnce(WriteStep):
             second=self.after_ts,
             expiries=self.expiries,
             checks=self.checks,
+            declared_ts=self.declared_ts,
         )
 
     @classmethod
@@ -190,6 +197,7 @@ class CommitAtOnce(WriteStep):
             after_ts=fields.second,
             expiries=fields.expiries,
             checks=fields.checks,
+            declared_ts=fields.declared_ts,
         )
 
 
@@ -219,6 +227,7 @@ class Prewrite(WriteStep):
             second=self.after_ts,
             expiries=self.expiries,
             checks=self.checks,
+            declared_ts=self.declared_ts,
             primary=self.primary,
             lock_ttl_ms=self.lock_ttl_ms,
             secondaries=self.secondaries,
@@ -233,6 +242,7 @@ class Prewrite(WriteStep):
             after_ts=fields.second,
             expiries=fields.expiries,
             checks=fields.checks,
+            declared_ts=fields.declared_ts,
             primary=fields.primary,
             lock_ttl_ms=fields.lock_ttl_ms,
             secondaries=fields.secondaries,
@@ -408,6 +418,8 @@ class LockRanges(Step):
     lock_ttl_ms: int
     drops_family: bool = False
     """True if the commit marks the family of the ranges as dropped."""
+    declared_ts: int = 0
+    """See `WriteStep`."""
 
     def encode(self) -> bytes:
         return pack_step(
@@ -415,6 +427,7 @@ class LockRanges(Step):
             self.start_ts,
             self.mutations,
             flag=self.drops_family,
+            declared_ts=self.declared_ts,
             primary=self.primary,
             lock_ttl_ms=self.lock_ttl_ms,
         )
@@ -425,6 +438,7 @@ class LockRanges(Step):
             fields.start_ts,
             fields.mutations,
             drops_family=fields.flag,
+            declared_ts=fields.declared_ts,
             primary=fields.primary,
             lock_ttl_ms=fields.lock_ttl_ms,
         )
@@ -444,6 +458,20 @@ class CheckKeys(Step):
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
         return cls(fields.start_ts, fields.mutations, lock_expired=fields.flag)
+
+
+@dataclass(slots=True)
+class Fence(Step):
+    """Raise the fence of a family to `start_ts`. The only mutation is a range of that family, as (low, high)."""
+
+    kind = StepKind.FENCE
+
+
+@dataclass(slots=True)
+class CheckLocks(Step):
+    """Look for a lock whose transaction began before `start_ts`. The only mutation is a range, as in a `Fence`."""
+
+    kind = StepKind.CHECK_LOCKS
 
 
 @dataclass(slots=True)
@@ -482,6 +510,8 @@ _CLASSES: dict[int, type[Step]] = {
         StepGroup,
         CheckKeys,
         Add,
+        Fence,
+        CheckLocks,
     )
 }
 _AT_ONCE = StepKind.COMMIT_AT_ONCE.value
@@ -501,10 +531,24 @@ def encode_step(step: Step) -> bytes:
 
 
 def encode_blind_commit(
-    start_ts: int, mutations: Sequence[Mutation], checks: dict[bytes, bytes], value_ttl_ms: int, after_ts: int
+    start_ts: int,
+    mutations: Sequence[Mutation],
+    checks: dict[bytes, bytes],
+    value_ttl_ms: int,
+    after_ts: int,
+    declared_ts: int = 0,
 ) -> bytes:
     """Return the bytes of a `CommitAtOnce` by value that waits for locks, without the cost of building that step."""
-    return pack_step(_AT_ONCE, start_ts, mutations, flag=True, first=value_ttl_ms, second=after_ts, checks=checks)
+    return pack_step(
+        _AT_ONCE,
+        start_ts,
+        mutations,
+        flag=True,
+        first=value_ttl_ms,
+        second=after_ts,
+        checks=checks,
+        declared_ts=declared_ts,
+    )
 
 
 def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False) -> Step:
@@ -531,6 +575,10 @@ def check_step(step: Step) -> int:
         if isinstance(part, WriteStep):
             if part.after_ts > newest_ts:
                 newest_ts = part.after_ts
+            if part.declared_ts > newest_ts:
+                newest_ts = part.declared_ts
+        elif isinstance(part, LockRanges):
+            newest_ts = max(newest_ts, part.declared_ts)
         elif isinstance(part, (CommitLocks, Resolve)):
             newest_ts = max(newest_ts, part.commit_ts)
         elif isinstance(part, CheckStatus):
@@ -551,6 +599,8 @@ def check_step(step: Step) -> int:
     # 2. Check the step as a whole.
     if not step.mutations and isinstance(step, (CheckStatus, Heartbeat, Forget)):
         raise UsageError("malformed step: the primary key is missing")
+    if isinstance(step, (Fence, CheckLocks)) and len(step.mutations) != 1:
+        raise UsageError("malformed step: a step for a fence has one range")
     if isinstance(step, Resolve) and 0 < step.commit_ts <= step.start_ts:
         raise UsageError("malformed step: a transaction cannot commit before it has begun")
     if newest_ts >= TIMESTAMP_LIMIT:
@@ -589,6 +639,11 @@ class Records(list[tuple[int, bytes, bytes | None]]):
     def delete(self, key: bytes, family: str, /) -> None:
         self.append((self.FAMILIES[family], key, None))
 
+    @property
+    def changes_data(self) -> bool:
+        """True if there is a record of a family, and not just one about the region."""
+        return any(family != self.REGION for family, _, _ in self)
+
     def count_versions(self) -> None:
         """Add the record that makes the region count versions from now on."""
         self.append((self.REGION, COUNTS_VERSIONS, b""))
@@ -615,12 +670,45 @@ def carry_out(
     `next_ts` must be later than everything that was committed or read in the region [start, end). `counts` says that
     the region counts versions. `reader` reads the same view for the checks of a step. A time to live counts from
     `now_ms`, or from the commit if that is later. See `steps.commit_at_once` for `written`.
+
+    Raises NotFound if the step writes to a family that is dropped, or fenced against it. Its `records` are then void.
     """
+    answer = _dispatch(step, view, records, next_ts, collected_ts, (start, end), counts, reader, now_ms, written)
+    # The fence comes last. A step that an earlier attempt has carried out writes nothing, and so gets its usual answer.
+    if isinstance(view, RegionView) and view.ranges.fenced and records.changes_data:
+        _check_fences(step, view.ranges)
+    return answer
+
+
+def _check_fences(step: Step, ranges: RangeDeletes) -> None:
+    """Raise NotFound if the step brings a new write to a family that is fenced against it."""
+    if isinstance(step, LockRanges):
+        fenced_keys = (fence.low for low, high in step.mutations for fence in ranges.fences_in(low, high or b""))
+        ranges.check_not_fenced(fenced_keys, step.declared_ts)
+    elif isinstance(step, (WriteStep, PutIfVersion, Add)):
+        declared_ts = step.declared_ts if isinstance(step, WriteStep) else 0
+        ranges.check_not_fenced((key for key, _ in step.mutations), declared_ts)
+
+
+def _dispatch(
+    step: Step,
+    view: ReadView,
+    records: Records,
+    next_ts: int,
+    collected_ts: int,
+    region: KeyRange,
+    counts: bool,
+    reader: MvccReader | None,
+    now_ms: int,
+    written: Container[bytes],
+) -> Answer:
+    """Call the function for the kind of the step. The arguments are those of `carry_out`."""
+    start, end = region
     start_ts = step.start_ts
     # The functions in steps.py know only single keys, so dropped families and range locks are handled here.
     if isinstance(view, RegionView):
         view = view.for_transaction(start_ts)
-        if isinstance(step, (WriteStep, PutIfVersion, LockRanges, Add)):
+        if isinstance(step, (WriteStep, PutIfVersion, LockRanges, Add, Fence)):
             view.ranges.check_not_dropped((key for key, _ in step.mutations), TS_MAX)
         elif isinstance(step, Resolve):
             range_steps.resolve_ranges(view, records, start_ts=start_ts, commit_ts=step.commit_ts)
@@ -736,6 +824,14 @@ def carry_out(
                 collected_ts=collected_ts,
                 drops=step.drops_family,
             )
+        case Fence():
+            low, _ = _family_range(step, end)
+            assert isinstance(view, RegionView)
+            return fences.raise_fence(view, records, low, region, fence_ts=start_ts)
+        case CheckLocks():
+            keys = _family_range(step, end)
+            assert isinstance(view, RegionView)
+            return fences.find_earlier_lock(view, keys, before_ts=start_ts)
         case _:
             raise UsageError("the members of a group are carried out one by one")
 
@@ -749,7 +845,15 @@ def carry_out_usual(
     The region must not count versions. `locked` holds every encoded key that has a lock.
     """
     if isinstance(view.engine, Core) and not view.ranges.records:
-        run.run_usual(steps, view.engine, view.family_ids, locked, view.promoted.get, digest_of, collected_ts, now_ms)
+        families, fenced = view.family_ids, view.ranges.fenced
+        run.run_usual(steps, view.engine, families, locked, view.promoted.get, digest_of, collected_ts, now_ms, fenced)
+
+
+def _family_range(step: Fence | CheckLocks, region_end: bytes) -> KeyRange:
+    """Return the range of the step. Raises UsageError or KeyNotInRegion unless it is in one family and the region."""
+    (keys,) = range_steps.checked_ranges(step.mutations, region_end, drops=False)
+    fences.check_in_one_family(keys)
+    return keys
 
 
 def _after_ts(step: WriteStep) -> int:

@@ -9,6 +9,7 @@ start of the store (claim.py).
 
 from collections.abc import Callable
 
+from nokv._version import __version__
 from nokv.cluster.control import StoreReport
 from nokv.cluster.multiraft.transport import RaftTransport
 from nokv.cluster.raftstore.control.claim import StoreIdClaim
@@ -168,6 +169,7 @@ class ControlLink:
             disk_size_bytes=size_bytes,
             sync_us=round(store.host.syncs.usual_s * 1e6),
             number=self.claim.heartbeat_number,
+            version=__version__,
         )
 
     def problems(self) -> list[str]:

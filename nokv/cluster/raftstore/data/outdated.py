@@ -127,14 +127,14 @@ class OutdatedRanges:
         self._ranges = change.ranges
 
     def _narrowed_range_records(self, region: Region, parts: list[KeyRange]) -> dict[tuple[int, bytes], bytes | None]:
-        """Return the rows that restrict the region's range deletes and range locks to `parts`.
+        """Return the rows that restrict the region's range deletes, range locks and fences to `parts`.
 
         Such a record is stored under its lower bound. If that is replaced, the deleted keys in the rest of its range
         would come back. Nothing is written outside of `parts`, where the new owner may have a record with the same key.
         """
         lock_family = self._db.family(FAMILY_LOCK).id
         rows: dict[tuple[int, bytes], bytes | None] = {}
-        for key, record in region_view(self._db, region).ranges.records.items():
+        for key, record in region_view(self._db, region).ranges.stored().items():
             pieces = _inside((record.low, record.high), parts)
             # The old record is deleted only if its key stays here. Otherwise it goes with the data that is given up.
             if any(low == record.low for low, _ in pieces):

@@ -10,16 +10,18 @@ This first state is the *seed*. Writing it *promotes* a standalone directory: it
 from collections.abc import Sequence
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
-from nokv.cluster.keyspace import CATALOG_KEY, HISTORY_KEY, Catalog, encode_catalog
+from nokv.cluster.keyspace import CATALOG_KEY, HISTORY_KEY, Catalog, Keyspace, encode_catalog
 from nokv.cluster.multiraft.raftlog import RaftLog
-from nokv.cluster.mvcc import FAMILY_WRITE, MVCC_FAMILIES
+from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE, MVCC_FAMILIES
+from nokv.cluster.mvcc.fences import fence_record
 from nokv.cluster.mvcc.locks import KIND_PUT
+from nokv.cluster.mvcc.ranges import RangeKind, decode_range, encode_range, is_range_record
 from nokv.cluster.raft import ConfState
 from nokv.cluster.raftstore.data.views import promoted_record
 from nokv.cluster.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TERM, ApplyState, LocalMeta, StoreIdent
 from nokv.engine import server_api
 from nokv.engine.db import DB
-from nokv.errors import PreconditionFailed
+from nokv.errors import NotFound, PreconditionFailed
 from nokv.rpc.region import PeerRole, Region
 
 SEED_TS = 1
@@ -29,6 +31,17 @@ SEED_FAMILIES_KEY = versioned_key(CATALOG_KEY, SEED_TS)
 _SEED_HISTORY_KEY = versioned_key(HISTORY_KEY, SEED_TS)
 SEED_KEYS = (SEED_FAMILIES_KEY, _SEED_HISTORY_KEY)
 """The only commit records that a promotion writes."""
+_DECLARATIONS_FAMILY = "nokv:records"
+_DECLARATION_PREFIX = b"d"
+"""The key of a declaration is this prefix, followed by the name of its family."""
+
+
+def is_of_seed(key: bytes, value: bytes) -> bool:
+    """Return True if a promotion has written this record of an MVCC family."""
+    if not is_range_record(value):
+        return key in SEED_KEYS
+    record = decode_range(key, value)
+    return record.kind is RangeKind.FENCE and record.commit_ts == SEED_TS
 
 
 def _conf_state(region: Region) -> ConfState:
@@ -42,9 +55,10 @@ def write_seed_catalog(
 ) -> None:
     """Write the store's identity, the region, its apply state, and the named `families` that the cluster will serve.
 
-    `history` tells backups which directory the cluster continues. A repeated call keeps the families and the history of
-    the first one. Raises PreconditionFailed if the directory already belongs to another store or holds other
-    regions.
+    `history` tells backups which directory the cluster continues. Declared families get a fence.
+    A repeated call keeps the families and the history of the first one.
+
+    Raises PreconditionFailed if the directory already belongs to another store or holds other regions.
     """
     for name in MVCC_FAMILIES:
         db.family(name, create=True)
@@ -69,6 +83,18 @@ def write_seed_catalog(
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))
             key, record = promoted_record(families)
             batch.put(key, record, meta.family)
+            for name in _declared(db, families):
+                fence = fence_record(Keyspace(name, db.family(name).id).bounds(b"", b""), SEED_TS)
+                batch.put(fence.key, encode_range(fence), db.family(FAMILY_LOCK))
+
+
+def _declared(db: DB, families: Sequence[str]) -> list[str]:
+    """Return those of `families` that have a declaration."""
+    try:
+        declarations = db.family(_DECLARATIONS_FAMILY)
+    except NotFound:
+        return []
+    return [name for name in families if declarations.get(_DECLARATION_PREFIX + name.encode()) is not None]
 
 
 def read_seed_catalog(db: DB) -> list[Region]:

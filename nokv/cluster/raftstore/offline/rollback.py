@@ -5,18 +5,19 @@ had before its promotion are never touched. The *seed* is the state in which the
 """
 
 from collections.abc import Iterable
+from contextlib import closing
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch
 from nokv._ext.cluster.transaction import holds_records
 from nokv.cluster.multiraft.raftlog import RaftLog
-from nokv.cluster.mvcc import FAMILY_WRITE, MVCC_FAMILIES
+from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE, MVCC_FAMILIES
 from nokv.cluster.raft import Entry, EntryKind
 from nokv.cluster.raft.types import NO_LIMIT
 from nokv.cluster.raftstore.meta.collected import read_collected
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL, LocalMeta
-from nokv.cluster.raftstore.offline.bootstrap import SEED_KEYS
+from nokv.cluster.raftstore.offline.bootstrap import SEED_KEYS, is_of_seed
 from nokv.cluster.raftstore.plans.split import is_admin
 from nokv.engine import server_api
 from nokv.engine.db import DB
@@ -43,10 +44,11 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
     if meta.lost_replicas():
         return "its replica has lost a part of its log"
 
-    # 2. The cluster's families must be empty, except for the keys of the seed.
+    # 2. The cluster's families must be empty, except for the records of the seed.
     for name in MVCC_FAMILIES:
         try:
-            written = any(key not in SEED_KEYS for key, _ in db.family(name).scan(limit=len(SEED_KEYS) + 1))
+            with closing(db.family(name).scan()) as records:
+                written = not all(is_of_seed(key, value) for key, value in records)
         except NotFound:
             continue
         if written:
@@ -123,4 +125,8 @@ def forget_store(db: DB) -> None:
     if FAMILY_WRITE in db.families():
         for key in SEED_KEYS:
             batch.delete(key, db.family(FAMILY_WRITE))
+    if FAMILY_LOCK in db.families():
+        for key, value in db.family(FAMILY_LOCK).scan():
+            if is_of_seed(key, value):
+                batch.delete(key, db.family(FAMILY_LOCK))
     db.write(batch, sync=True)

@@ -27,8 +27,10 @@ from nokv.cluster.mvcc.requests import (
     LOCKS_AT_ONCE,
     STEP_RECORDS_BYTES_MAX,
     Add,
+    CheckLocks,
     CheckStatus,
     CommitAtOnce,
+    Fence,
     LockRanges,
     PutIfVersion,
     Records,
@@ -63,7 +65,7 @@ NEW_LEADER_GRACE_NS = 2_000_000_000
 _FRAMING_BYTES = 8
 """An entry needs at most this many bytes for each record, in addition to its key and value."""
 _EVERY_KEY: Any = object()
-"""Stands for the keys of a step that locks ranges. Such a step runs alone in its region."""
+"""Stands for the keys of a step that locks ranges or raises a fence. Such a step runs alone in its region."""
 LOCK_WAIT_NS = 200_000_000
 """A write waits this long for one lock. Then its client is told, and checks whether the lock's owner is alive."""
 PUSHES_MAX = 2
@@ -130,11 +132,11 @@ class StepQueue:
         return bool(self.waiting or self.waiting_plain or self._parked)
 
     def concerns(self, plain: list[WriteRequest]) -> bool:
-        """Return True if steps wait, or if these plain writes may meet a step, a lock or a dropped family."""
+        """Return True if steps wait, or if these plain writes may meet a step, a lock, a drop or a fence."""
         ranges = self._applier.view.ranges
         if self.waiting or self.waiting_plain or self._taken or self._locked or ranges.locks:
             return True
-        return bool(ranges.records) and ranges.may_name_dropped(request.commands for request in plain)
+        return bool(ranges.records or ranges.fences) and ranges.may_refuse(request.commands for request in plain)
 
     def requests(self) -> Iterator[WriteRequest]:
         return chain(self.waiting, self.waiting_plain, *self._parked.values())
@@ -232,13 +234,17 @@ class StepQueue:
         for request in waiting:
             step = request.step
             try:
-                # 1. Find the keys of the step. A Resolve or a LockRanges does not list its keys itself.
+                # 1. Find the keys of the step. A Resolve and the steps for ranges do not list their keys.
                 busy = in_flight
                 if isinstance(step, Resolve):
                     request.keys = self._locks_of(step)
                 elif isinstance(step, LockRanges):
                     request.keys = {_EVERY_KEY}
                     busy = in_flight - {step.primary}  # the transaction's own lock orders the writes of that key
+                elif isinstance(step, Fence):
+                    request.keys = {_EVERY_KEY}
+                elif isinstance(step, CheckLocks):
+                    request.keys = set()  # The locks that it looks for were applied before the fence.
                 keys = request.touched_keys()
 
                 # 2. Let it wait if an earlier request has one of them. A step that only finishes a transaction may
@@ -368,7 +374,11 @@ class StepQueue:
                 return
 
         own = Records()
-        answer = self._answer_of(step, own, run.newest_ts + 1, decided.now_ms, written)
+        try:
+            answer = self._answer_of(step, own, run.newest_ts + 1, decided.now_ms, written)
+        except NotFound:  # Its family is dropped or fenced. Its client learns that when it sends the step by itself.
+            run.results.append(None)
+            return
         run.results.append(encode_answer(answer))
         if own:
             run.records.extend(own)
@@ -444,6 +454,7 @@ class StepQueue:
                 continue
             try:
                 self._applier.view.ranges.check_not_dropped(keys, TS_MAX)
+                self._applier.view.ranges.check_not_fenced(keys, declared_ts=0)
             except NotFound as error:
                 decided.failed.append((request, error))
                 continue

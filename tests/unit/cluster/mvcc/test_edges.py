@@ -133,8 +133,8 @@ def test_range_records_apply_from_their_timestamp_and_within_their_bounds():
     with pytest.raises(NotFound):
         ranges.check_not_dropped([b"a", prefix + b"k"], 7)
     groups = ([b"", b"x" + prefix + b"k"], [family_prefix(301)])
-    assert [ranges.may_name_dropped(one) for one in groups] == [True, False]
-    assert not ranges_of(lock).may_name_dropped([prefix])
+    assert [ranges.may_refuse(one) for one in groups] == [True, False]
+    assert not ranges_of(lock).may_refuse([prefix])
 
 
 def test_the_ranges_that_a_region_may_lock():

@@ -1,13 +1,15 @@
-"""Every kind of step has the bytes that release 0.4.0 sends and expects."""
+"""Every kind of step has the bytes that its first release sends and expects."""
 
 import pytest
 
 from nokv.cluster.mvcc.requests import (
     Add,
     CheckKeys,
+    CheckLocks,
     CheckStatus,
     CommitAtOnce,
     CommitLocks,
+    Fence,
     Forget,
     Heartbeat,
     LockRanges,
@@ -80,6 +82,18 @@ RELEASED = [
     (
         Add(7, [(b"a", b"1 -2.5")], is_int64=True, value_ttl_ms=9, after_ts=5),
         "01040d010700000000000000090000000000000005000000000000000000010101610631202d322e35f54ab867",
+    ),
+    (
+        Fence(5, [(b"a", b"b")]),
+        "01040e000500000000000000000000000000000000000000000000000000010101610162d5e1d165",
+    ),
+    (
+        CheckLocks(5, [(b"a", b"b")]),
+        "01040f000500000000000000000000000000000000000000000000000000010101610162046a251b",
+    ),
+    (
+        CommitAtOnce(5, [(b"a", b"b")], declared_ts=4),
+        "0104010805000000000000000000000000000000000000000000000000000101016101620400000000000000bb0eaaf6",
     ),
 ]
 
