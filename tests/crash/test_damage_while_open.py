@@ -16,7 +16,7 @@ from nokv.engine.opening import open_frozen
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"%s%03d" % (stem, n) for stem in (b"a", b"b" * 50) for n in range(40)]
 SIZES = {"block_bytes": 300, "compressed_block_bytes": 1000, "block_cache_bytes": 2000, "value_file_threshold": 50_000}
-ENCODINGS = [(2, "none"), (2, "lz4"), (2, "zstd"), (3, "none"), (3, "lz4"), (4, "lz4"), (4, "zstd"), (4, "deltas")]
+ENCODINGS = [(2, "none"), (2, "lz4"), (2, "zstd"), (4, "none"), (4, "lz4"), (4, "zstd"), (4, "deltas")]
 
 
 def fill(db, *, small):

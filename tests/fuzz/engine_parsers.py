@@ -10,6 +10,7 @@ import random
 import struct
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from nokv._ext.base import lz4
@@ -308,15 +309,16 @@ def seal_table(data: bytearray) -> None:
         seal_block(data, offset, offset + size + 5)
 
 
+FORMAT_3 = Path(__file__).parents[1] / "data" / "tables" / "format3"
+
+
 def record_tables() -> list[bytes]:
     """Return tables of formats 3 and 4: with a dictionary, with only copies, plain with range deletes, and so on."""
     entries = [(key, at, kind, value * 4) for key, at, kind, value in ENTRIES[:30]]
     sample = Sample(1000)
     sample.take_evenly(Table(table("none", entries), "t.sst", KEEP).cursor(), 1, 1 << 20)
     return [
-        table("lz4", entries, version=3, dictionary=sample.train()),
-        table("lz4", entries, version=3, block_bytes=4096, bloom_bits=0),
-        table("none", ranged=True, version=3),
+        *((FORMAT_3 / f"{name}.sst").read_bytes() for name in ("dictionary", "copies", "plain_with_ranges")),
         table("lz4", entries, version=4, deltas=True, dictionary=sample.train()),
         table("lz4", [(b"\0long", 1, 1, b"0123456789abcdefgh" * 300)], version=4),
         table("zstd", entries, version=4, deltas=True, zstd_dictionary=b"value 1value 2" * 4),

@@ -470,7 +470,7 @@ cdef class Version:
             return None
         return kind, PyBytes_FromStringAndSize(<const char*>value.data, <Py_ssize_t>value.size)
 
-    def cursor(self, bytes keep_packed=None, size_t size_max=0, int table_format=3):
+    def cursor(self, bytes keep_packed=None, size_t size_max=0):
         """Return a cursor over every version of every key, for reading them once. It does not use the block cache.
 
         `keep_packed` is the digest of a dictionary, or zeros for none: see table_cursor_keep_packed in sst/tablecursor.pxd."""
@@ -492,7 +492,7 @@ cdef class Version:
             for i in range(n):
                 # A level cursor reads all of its tables through one table cursor.
                 reader = (<LevelCursor*>children[i].impl).inner if children[i].ops == &LEVEL_OPS else children[i]
-                table_cursor_keep_packed(reader, <const uint8_t*><const char*>keep_packed, size_max, has_format_4=table_format >= 4)
+                table_cursor_keep_packed(reader, <const uint8_t*><const char*>keep_packed, size_max)
         merged = merge_cursors(children, n)
         if merged == NULL:
             for i in range(n):

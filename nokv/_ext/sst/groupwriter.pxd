@@ -26,7 +26,6 @@ cdef inline bint is_packable(int kind, size_t size) noexcept nogil:
 @cython.final
 cdef class ValuePacker:
     cdef Dictionary dictionary
-    cdef bint has_format_4
     cdef Packer* packer
     cdef Buffer padded                  # a copy of the value with room after it, because the packer reads past its end
     cdef Buffer packed

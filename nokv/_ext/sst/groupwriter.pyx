@@ -1,4 +1,4 @@
-"""Packs values, and lays out the records of one group of table format 3 or 4. groups.pxd shows the layout.
+"""Packs values, and lays out the records of one group of table format 4. groups.pxd shows the layout.
 
 A `ValuePacker` compresses one value at a time, so that a get unpacks only the value that it returns. Short values use the
 table's dictionary of symbols (base/symbols.h), and long ones LZ77.
@@ -40,9 +40,9 @@ from nokv._ext.sst.groups cimport (
     FIELD_VALUE_HEAD,
     FIELD_VALUE_TAIL,
     GROUP_DELTAS,
+    LZ77_SIZE_MIN,
     TAG_PACKED,
     TAG_SEQUENCE_SHIFT,
-    is_lz77,
 )
 from nokv._ext.sst.records cimport common_prefix
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -75,9 +75,8 @@ _KNOBS = {
 cdef class ValuePacker:
     """Packs the values of one table with `dictionary`, which may be None. Only one thread may use it at a time."""
 
-    def __cinit__(self, Dictionary dictionary, bint has_format_4):
+    def __cinit__(self, Dictionary dictionary):
         self.dictionary = dictionary
-        self.has_format_4 = has_format_4
         self.packer = <Packer*>malloc(sizeof(Packer))
         if self.packer == NULL:
             raise MemoryError
@@ -99,7 +98,7 @@ cdef class ValuePacker:
         if plain:
             memcpy(self.packed.data, value.data, EXPIRY_SIZE)
         header_size = plain + put_varint(self.packed.data + plain, size)
-        if is_lz77(self.has_format_4, size):
+        if size >= LZ77_SIZE_MIN:
             packed_size = lz77_compress(value.data + plain, size, self.packed.data + header_size, size)
         elif reserve(&self.padded, size + SLACK):
             memcpy(self.padded.data, value.data + plain, size)

@@ -18,7 +18,6 @@ cdef struct Job:
 cdef class PackQueue:
     cdef OwnedCursor source             # keeps the values alive
     cdef Dictionary dictionary
-    cdef int version                    # of the table
     cdef Buffer jobs
     cdef size_t count
     cdef size_t value_bytes

@@ -42,13 +42,12 @@ cdef enum:
 cdef class PackQueue:
     """The values under `source`, a cursor over a memtable that takes no more writes. Creating it moves the cursor.
 
-    The table must be built from the same cursor, from its first entry, and with the same `dictionary` and `version`."""
+    The table must be built from the same cursor, from its first entry, and with the same `dictionary`."""
 
-    def __cinit__(self, OwnedCursor source not None, Dictionary dictionary, int version):
+    def __cinit__(self, OwnedCursor source not None, Dictionary dictionary):
         cdef bint listed
         self.source = source
         self.dictionary = dictionary
-        self.version = version
         source.check()
         with nogil:
             gil_away()
@@ -90,7 +89,7 @@ cdef class PackQueue:
             return 0.0
         if self.packed == NULL:
             try:
-                self.packer = ValuePacker(self.dictionary, self.version >= 4)
+                self.packer = ValuePacker(self.dictionary)
             except MemoryError:         # the flush does the work instead
                 return 0.0
             self.packed = <uint8_t*>malloc(self.value_bytes)        # only the part that is used takes memory

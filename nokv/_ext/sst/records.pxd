@@ -42,7 +42,6 @@ cdef extern from *:
 
 cdef enum:
     GROUPS_MAX = 32                     # in one block
-    PREFIX_MAX = 255                    # bytes of the common prefix that a directory of format 3 holds
     SLOT_WINDOW = 32                    # a key is in one of this many slots of the hash index, or it is not in the index
     SLOT_BYTES = 4
     WINDOW_BYTES = SLOT_BYTES * SLOT_WINDOW

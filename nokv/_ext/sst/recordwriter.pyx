@@ -1,4 +1,4 @@
-"""Writes the data blocks and the hash index of table formats 3 and 4. records.pxd shows the layout."""
+"""Writes the data blocks and the hash index of table format 4. records.pxd shows the layout."""
 
 cimport cython
 from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
@@ -12,7 +12,7 @@ from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
 from nokv._ext.sst.block cimport BLOCK_CHECKSUM_AT, BLOCK_SIZE_AT, BLOCK_TRAILER_SIZE, CODEC_RECORDS, HASHED_DATA_MAX, PACKED_SIZE_MAX
 from nokv._ext.sst.blockcache cimport nokv_ask_for
 from nokv._ext.sst.groups cimport GROUP_CHECKSUM_SIZE, GROUP_HEADER_MAX, GROUP_ZSTD, flag_bits
-from nokv._ext.sst.records cimport SLOT_BYTES, add_slot, common_prefix, group_head, home_slot, offset_bits_for, slot_count_for, slot_for
+from nokv._ext.sst.records cimport SLOT_BYTES, add_slot, common_prefix, home_slot, offset_bits_for, slot_count_for, slot_for
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
@@ -26,13 +26,11 @@ _KNOBS = {"DELTAS_PER_HASH_BYTE": <size_t>&DELTAS_PER_HASH_BYTE}
 
 @cython.final
 cdef class RecordWriter:
-    def __cinit__(self, TableFile file not None, GroupWriter group not None, ZstdCompressor compressor, size_t block_bytes,
-                  bint has_format_4):
+    def __cinit__(self, TableFile file not None, GroupWriter group not None, ZstdCompressor compressor, size_t block_bytes):
         self.file = file
         self.group = group
         self.compressor = compressor
         self.block_bytes = min(block_bytes, <size_t>BLOCK_BYTES_MAX)
-        self.has_format_4 = has_format_4
 
     def __dealloc__(self):
         free(self.frame.data)
@@ -42,14 +40,10 @@ cdef class RecordWriter:
 
     cdef int offer(self, Slice key, size_t shared, bint is_new_key, uint64_t version, Slice value, bint is_packed) noexcept nogil:
         cdef uint32_t place = <uint32_t>(self.file.written + self.file.gathered.size)
-        cdef FirstKey* first = &self.first_keys[self.block_groups]
-        # The first key of a group goes into the block's directory: as a head in format 3, and as a separator in format 4.
+        # The first key of a group goes into the block's directory, as a separator.
         if self.group.records == 0:
             self.group_continues = not is_new_key
-            if not self.has_format_4:
-                first.size = min(key.size, sizeof(first.data))
-                memcpy(first.data, key.data, first.size)
-            elif self.block_groups and not self.add_separator(key, shared, is_new_key):
+            if self.block_groups and not self.add_separator(key, shared, is_new_key):
                 return CURSOR_NO_MEMORY
         cdef int status = self.group.offer(key, shared, version, value, is_packed)
         # The hash index will lead to the group with the key's newest version.
@@ -90,7 +84,7 @@ cdef class RecordWriter:
             return False
         cdef uint8_t* out = file.data + file.size
         cdef uint8_t* covered = out + GROUP_CHECKSUM_SIZE
-        cdef size_t header = put_varint(covered, <uint64_t>payload.size << flag_bits(self.has_format_4) | flags | self.group_continues)
+        cdef size_t header = put_varint(covered, <uint64_t>payload.size << flag_bits(has_format_4=True) | flags | self.group_continues)
         memcpy(covered + header, payload.data, payload.size)
         put_fixed32(out, crc32c(<uint32_t>offset, covered, header + payload.size))
         file.size += GROUP_CHECKSUM_SIZE + header + payload.size
@@ -103,29 +97,10 @@ cdef class RecordWriter:
         cdef uint64_t size = self.file.written + self.file.gathered.size - self.block_offset
         return self.block_groups == GROUPS_MAX or size >= self.block_bytes
 
-    cdef bint add_heads(self) noexcept nogil:
-        """Make the first part of a directory of format 3: the common prefix, and a head of four bytes for each group."""
-        cdef int i, count = self.block_groups
-        cdef const FirstKey* first = &self.first_keys[0]
-        cdef const FirstKey* last = &self.first_keys[count - 1]
-        cdef size_t common = 0, most = min(first.size, last.size, <size_t>PREFIX_MAX)
-        while count > 1 and common < most and first.data[common] == last.data[common]:
-            common += 1
-        if not reserve(&self.group_keys, common + 4 * count):
-            return False
-        memcpy(self.group_keys.data, first.data, common)
-        for i in range(count):
-            first = &self.first_keys[i]
-            put_fixed32(self.group_keys.data + common + 4 * i, group_head(&first.data[0] + common, first.size - common))
-        self.group_keys.size = common + 4 * count
-        return True
-
     cdef bint close_block(self, uint64_t* payload_size) noexcept nogil:
         """Append the directory and the trailer. The caller has closed the last group."""
         cdef Buffer* file = &self.file.gathered
         cdef int i, count = self.block_groups
-        if not self.has_format_4 and not self.add_heads():
-            return False
         cdef size_t keys = self.group_keys.size, size = keys + 2 * count + 1
         if not reserve(file, size + BLOCK_TRAILER_SIZE):
             return False

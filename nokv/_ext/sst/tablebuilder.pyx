@@ -10,7 +10,7 @@ is collected in memory, and `finish` writes it after the data: the hash of each 
 entry for each block, and the counts for the properties. A block's key in the index is a short separator between its last key
 and the first key of the next block, so it can be made only when that key arrives.
 
-There are two layouts of data. recordwriter.pyx has that of formats 3 and 4. That of formats 1 and 2 is here. An entry goes into
+There are two layouts of data. recordwriter.pyx has that of format 4. That of formats 1 and 2 is here. An entry goes into
 `block`, a finished block waits in `raw`, and the waiting blocks are compressed and written together, so that zstd needs only
 one Python call for all of them.
 
@@ -87,7 +87,7 @@ from nokv._ext.threads.scheduling cimport nokv_pass
 import struct
 
 from nokv._ext.sst.dictionary import digest_of
-from nokv._ext.sst.table import FORMAT_VERSION, FORMAT_VERSION_BLOCKS, FORMAT_VERSION_PLAIN, FORMAT_VERSION_RECORDS, MAGIC
+from nokv._ext.sst.table import FORMAT_VERSION, FORMAT_VERSION_BLOCKS, FORMAT_VERSION_PLAIN, MAGIC
 from nokv._ext.sst.tableproperties import encode_properties
 from nokv.errors import Corruption, InvariantError, UsageError
 
@@ -102,7 +102,6 @@ cdef enum:
     FILL_MORE = 1                       # the table is full, and the source has more
     FILL_DONE = 2                       # the source has ended
     SEQUENCE_BITS = 56
-    FORMAT_LONG_VALUES = 4              # the first table format that packs a long value as a value file stores it
     RESTART_SIZE = 4                    # of a restart point's offset, and of their count
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
 
@@ -132,9 +131,9 @@ cdef bytes as_bytes(Buffer* b):
 cdef class TableBuilder:
     """Writes one table to `file`, a WritableFile. It is not thread-safe. After an error, close and remove the file.
 
-    `version` 2 writes format 1 or 2, whichever suffices. Versions 3 and 4 pack values with `dictionary`, which may be
-    None, unless `compression` is "none". They take the values that `queue` has packed already. Version 4 stores small
-    records as `deltas` if asked to. With "zstd" it compresses whole groups with `zstd_dictionary` instead of packing."""
+    `version` 2 writes format 1 or 2, whichever suffices. Version 4 packs values with `dictionary`, which may be None,
+    unless `compression` is "none". It takes the values that `queue` has packed already, and stores small records as
+    `deltas` if asked to. With "zstd" it compresses whole groups with `zstd_dictionary` instead of packing."""
     cdef TableFile file
     cdef RecordWriter records           # None for formats 1 and 2
     cdef int table_format
@@ -185,12 +184,12 @@ cdef class TableBuilder:
                  int bloom_bits=10, uint64_t created_ms=0, bint external=False, bytes families=b"", ValueSink sink=None,
                  int version=2, Dictionary dictionary=None, PackQueue queue=None, bint deltas=False,
                  bytes zstd_dictionary not None=b"", uint64_t sync_bytes=0):
-        if not FORMAT_VERSION_BLOCKS <= version <= FORMAT_VERSION:
-            raise UsageError(f"unknown table format {version}")
+        if version not in (FORMAT_VERSION_BLOCKS, FORMAT_VERSION):
+            raise UsageError(f"cannot write table format {version}")
         if compression not in ("none", "lz4", "zstd"):
             raise UsageError(f"unknown compression {compression!r}", hint="use 'none', 'lz4' or 'zstd'")
-        # Formats 3 and 4 have no compressed blocks. They pack values instead, unless format 4 is asked for zstd.
-        if version >= FORMAT_VERSION_RECORDS and compression != "none" and (compression, version) != ("zstd", FORMAT_VERSION):
+        # Format 4 has no compressed blocks. It packs values instead, unless it is asked for zstd.
+        if version == FORMAT_VERSION and compression == "lz4":
             compression = "symbols"
         self.lz4 = compression == "lz4"
         self.zstd = compression == "zstd" and version == FORMAT_VERSION_BLOCKS
@@ -200,16 +199,15 @@ cdef class TableBuilder:
             self.compressor = zstandard.ZstdCompressor(level=level, write_content_size=True)
         if not (64 <= block_bytes <= ZSTD_RAW_SIZE_MAX and 1 <= restart_interval <= 1024 and 0 <= bloom_bits <= 64):
             raise UsageError("block_bytes, restart_interval or bloom_bits is out of range")
-        if queue is not None and (compression != "symbols" or queue.dictionary is not dictionary or queue.version != version):
+        if queue is not None and (compression != "symbols" or queue.dictionary is not dictionary):
             raise InvariantError("the queue packs values in another way than the table")
         self.queue = queue
         self.file = TableFile(file, sync_bytes)
-        if version >= FORMAT_VERSION_RECORDS:
-            has_format_4 = version >= FORMAT_VERSION
-            packer = ValuePacker(dictionary, has_format_4) if compression == "symbols" else None
+        if version == FORMAT_VERSION:
+            packer = ValuePacker(dictionary) if compression == "symbols" else None
             compressor = ZstdCompressor(level, zstd_dictionary) if compression == "zstd" else None
-            group = GroupWriter(packer, block_bytes, restart_interval, deltas and has_format_4, compressor is not None)
-            self.records = RecordWriter(self.file, group, compressor, block_bytes, has_format_4)
+            group = GroupWriter(packer, block_bytes, restart_interval, deltas, compressor is not None)
+            self.records = RecordWriter(self.file, group, compressor, block_bytes)
         self.table_format = version
         self.dictionary = dictionary
         self.zstd_dictionary = zstd_dictionary
@@ -674,8 +672,6 @@ cdef class TableBuilder:
                     is_packed = False
                 elif sink is not None and not is_packed and sink.wants(kind, c.key.data, &value):
                     rewritten_before = sink.rewritten_bytes
-                    if prepacked.size and self.queue.version < FORMAT_LONG_VALUES:
-                        prepacked.size = 0  # the sink cannot use it
                     status = sink.convert(&kind, c.key.data, prefix_size, sequence_of(version), &value, prepacked, &self.referenced)
                     if status != CURSOR_OK:
                         return status
@@ -762,7 +758,7 @@ cdef class TableBuilder:
             self.add(ranges.smallest, None, ranges.list.sequences[0])
 
     cdef dict _finish_records(self, bytes slots):
-        """Add the dictionary and the hash index, and return the properties that only formats 3 and 4 have."""
+        """Add the dictionary and the hash index, and return the properties that only format 4 has."""
         cdef GroupWriter group = self.records.group
         cdef bytes dictionary = b""
         if self.records.compressor is not None:

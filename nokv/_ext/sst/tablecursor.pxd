@@ -14,7 +14,7 @@ cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil    # reuse 
 # Make the cursor return values as they are stored if a table of this format and with this dictionary packs them in the same way,
 # and if they have at most `size_max` bytes when unpacked. It adds KIND_PACKED to their kind. Only the builder of such a table may
 # consume them.
-cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max, bint has_format_4) noexcept nogil
+cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max) noexcept nogil
 
 # Record damage at the cursor's entry and invalidate the cursor.
 cdef void bad_entry(Cursor* c, const char* reason) noexcept nogil

@@ -89,7 +89,6 @@ cdef struct TableCursor:
     # formats 3 and 4
     size_t kept_size_max                # a compaction keeps values of up to this size packed; 0 if it keeps none
     uint8_t[DIGEST_BYTES] kept_digest   # the digest of the dictionary of the table that it writes
-    bint kept_for_format_4              # that table has format 4
     Walk walk
     # formats 1 and 2
     CachedBlock* block                  # the current block, or NULL
@@ -423,9 +422,9 @@ cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
             or unpacked_size(tc.table, &w.group, &w.item.record, &size) != CURSOR_OK or size > tc.kept_size_max:
         return False
     size -= plain_part(&w.item.record)
-    # A long value of format 4 uses no dictionary, so it only needs both tables to have that format.
-    if is_lz77(tc.table.has_format_4, size) or is_lz77(tc.kept_for_format_4, size):
-        return tc.table.has_format_4 and tc.kept_for_format_4
+    # Format 4 packs a long value without a dictionary, but format 3 has used one.
+    if is_lz77(True, size):
+        return tc.table.has_format_4
     return memcmp(tc.kept_digest, tc.table.digest, DIGEST_BYTES) == 0
 
 
@@ -547,8 +546,7 @@ cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil:
         tc.requested_end = 0
 
 
-cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max, bint has_format_4) noexcept nogil:
+cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>c.impl
     memcpy(tc.kept_digest, digest, DIGEST_BYTES)
     tc.kept_size_max = size_max
-    tc.kept_for_format_4 = has_format_4

@@ -184,7 +184,7 @@ class Flusher:
         self._help_offered = False
         if not helped or encoding is None or not encoding.needs_packing(self._versions.options, entry_bytes):
             return encoding
-        queue = PackQueue(source, encoding.dictionary, encoding.table_format)
+        queue = PackQueue(source, encoding.dictionary)
         self._share(queue)
         return encoding._replace(queue=queue)
 

@@ -17,7 +17,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta, touching
-from nokv.engine.sst.options import NEWEST_TABLE_FORMAT, LsmOptions, codec_for
+from nokv.engine.sst.options import LsmOptions, codec_for
 
 Levels = Sequence[Sequence[FileMeta]]
 
@@ -114,7 +114,7 @@ def _are_a_run(tables: Sequence[FileMeta], options: LsmOptions) -> bool:
 
     Small tables are merged all the same, so that their number stays low, and so are those above `table_bytes`. If the
     deeper levels have another compression, all tables are merged: a run would keep moving down, and never get it."""
-    table_format = options.table_format or NEWEST_TABLE_FORMAT
+    table_format = options.written_format
     if codec_for(options.compression, table_format) != codec_for(options.upper_compression, table_format):
         return False
     ordered = sorted(tables, key=lambda f: f.smallest)

@@ -133,7 +133,7 @@ class CompactionRunner:
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
         compression = self._options.compression if compaction.compress else self._options.upper_compression
         # Table formats before 3 have no choice of encodings.
-        encoding = merge_encoding(inputs, self._options, compression, table_format) if table_format >= 3 else None
+        encoding = merge_encoding(inputs, self._options, compression) if table_format >= 4 else None
         source = inputs.cursor() if encoding is None else encoding.cursor(inputs, self._options, compression)
         if start.lower is None:
             source.seek_first()

@@ -1,4 +1,4 @@
-"""Chooses how a new table of format 3 or 4 stores its records: with which dictionary, and whether as deltas.
+"""Chooses how a new table of format 4 stores its records: with which dictionary, and whether as deltas.
 
 To *pack* a value is to compress it on its own, with the table's dictionary if there is one. The *packed share* of some
 values is their size after packing, divided by their size before.
@@ -7,8 +7,8 @@ Training takes tens of milliseconds, and a compaction copies a packed value unch
 dictionary. Both favour keeping a dictionary, so a new one replaces it only if it is clearly better. A directory with
 uniform values ends up with a single dictionary, and each value is compressed once.
 
-If values are small after packing, headers, keys and the hash index would take most of the table, so format 4 stores the
-records as deltas. With "zstd" it compresses whole groups, and each compaction trains a dictionary for its output.
+If values are small after packing, headers, keys and the hash index would take most of the table, so the records are
+stored as deltas. With "zstd", whole groups are compressed, and each compaction trains a dictionary for its output.
 """
 
 from collections import Counter
@@ -38,7 +38,7 @@ RETRAIN_GROWTH = 8  # the last sample was small, and the total of the flushed va
 RETRAIN_BYTES = 1 << 30  # this many bytes of values have been flushed since the last training
 DRIFT = 0.15  # the mean size or the packed share of the values has changed by this fraction
 
-SYMBOLS_BYTES_MAX = 4095  # format 4 packs longer values without a dictionary (a table of symbols)
+SYMBOLS_BYTES_MAX = 4095  # longer values are packed without a dictionary (a table of symbols)
 DELTAS_STORED_BYTES_MAX = 32  # records become deltas if the mean packed value has at most this size
 DELTAS_ZSTD_BYTES_MAX = 128  # with zstd, they become deltas if the mean uncompressed value has at most this size
 
@@ -49,9 +49,8 @@ ZSTD_BYTES_PER_SAMPLE = 80  # one group of records is sampled for each this many
 
 
 class Encoding(NamedTuple):
-    """Selects table format 3 or 4. Without a dictionary, packing only removes repetition within each value."""
+    """Selects table format 4. Without a dictionary, packing only removes repetition within each value."""
 
-    table_format: int = 4
     dictionary: Dictionary | None = None
     deltas: bool = False
     zstd_dictionary: bytes = b""
@@ -59,7 +58,7 @@ class Encoding(NamedTuple):
 
     def takes_packed_values(self, compression: str) -> bool:
         """Return True if a table with this compression can take values that are packed already."""
-        return compression != "none" and not self.deltas and not _is_zstd(compression, self.table_format)
+        return compression not in ("none", "zstd") and not self.deltas
 
     def needs_packing(self, options: LsmOptions, entry_bytes: float) -> bool:
         """Return True if a flush of entries with this mean size can use values that another thread has packed."""
@@ -72,11 +71,7 @@ class Encoding(NamedTuple):
         if not self.takes_packed_values(compression):
             return inputs.cursor()
         digest = bytes(DIGEST_SIZE) if self.dictionary is None else self.dictionary.digest
-        return inputs.cursor(digest, _table_value_bytes_max(options), self.table_format)
-
-
-def _is_zstd(compression: str, table_format: int) -> bool:
-    return compression == "zstd" and table_format >= 4
+        return inputs.cursor(digest, _table_value_bytes_max(options))
 
 
 def _table_value_bytes_max(options: LsmOptions) -> int:
@@ -84,14 +79,14 @@ def _table_value_bytes_max(options: LsmOptions) -> int:
     return (options.value_file_threshold or NO_LIMIT) - 1
 
 
-def _symbols_bytes_max(options: LsmOptions, table_format: int) -> int:
+def _symbols_bytes_max(options: LsmOptions) -> int:
     """Return the size of the largest value that is packed with a dictionary."""
-    return min(_table_value_bytes_max(options), SYMBOLS_BYTES_MAX if table_format >= 4 else NO_LIMIT)
+    return min(_table_value_bytes_max(options), SYMBOLS_BYTES_MAX)
 
 
-def _with_deltas(table_format: int, stored_bytes: float, values: int) -> bool:
+def _with_deltas(stored_bytes: float, values: int) -> bool:
     """Return True if this many `values`, with this total size after packing, are small enough for deltas."""
-    return table_format >= 4 and stored_bytes <= DELTAS_STORED_BYTES_MAX * values
+    return stored_bytes <= DELTAS_STORED_BYTES_MAX * values
 
 
 class _ValueProfile(NamedTuple):
@@ -111,22 +106,22 @@ class FlushEncodings:
         self._train_at_bytes = 0  # a flush trains once `_flushed_bytes` has reached this
         self._expected: _ValueProfile | None = None  # the profile of the first flush after the last training
 
-    def choose(self, source: OwnedCursor, table_format: int, on_training: Callable[[], None]) -> Encoding:
+    def choose(self, source: OwnedCursor, on_training: Callable[[], None]) -> Encoding:
         """Return the encoding for the entries of `source`. This may move the cursor.
 
         `on_training` is called before a dictionary is trained.
         """
         compression = self._options.upper_compression
-        if compression == "none" or _is_zstd(compression, table_format):
-            return Encoding(table_format)
-        if self._flushed_bytes < self._train_at_bytes and self._encoding.table_format == table_format:
+        if compression in ("none", "zstd"):
+            return Encoding()
+        if self._flushed_bytes < self._train_at_bytes:
             return self._encoding
-        bytes_max = _symbols_bytes_max(self._options, table_format)
+        bytes_max = _symbols_bytes_max(self._options)
         # `total` is the size of the values that a dictionary can pack, and `other_bytes` that of the rest.
         values, total, other_bytes = count_values(source, bytes_max, _table_value_bytes_max(self._options))
         size = _sample_bytes(total)
         if not size:
-            return Encoding(table_format, deltas=_with_deltas(table_format, total + other_bytes, values))
+            return Encoding(deltas=_with_deltas(total + other_bytes, values))
 
         # Train on a sample, and keep the present dictionary unless the new one is clearly better.
         on_training()
@@ -135,7 +130,7 @@ class FlushEncodings:
         kept = [] if self._encoding.dictionary is None else [self._encoding.dictionary]
         dictionary = _best(sample, kept, total, tables=1, train=True)
         stored = total * sample.packed_share(dictionary) + other_bytes
-        self._encoding = Encoding(table_format, dictionary, deltas=_with_deltas(table_format, stored, values))
+        self._encoding = Encoding(dictionary, deltas=_with_deltas(stored, values))
 
         # Schedule the next training. It comes sooner after a small sample, which may not have been typical.
         done = self._flushed_bytes + total
@@ -159,21 +154,21 @@ class FlushEncodings:
             self._train_at_bytes = 0
 
 
-def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table_format: int) -> Encoding:
+def merge_encoding(inputs: Version, options: LsmOptions, compression: str) -> Encoding:
     """Return the encoding for the output of a compaction of `inputs`."""
     if compression == "none":
-        return Encoding(table_format)
+        return Encoding()
     tables = [table for level in inputs.levels for table in level]
     total = sum(map(_value_bytes, tables))
     values = sum(table.properties["entries"] - table.properties["deletes"] for table in tables)
     outputs = 1 + sum(table.meta.size for table in tables) // options.table_bytes
-    if _is_zstd(compression, table_format):
+    if compression == "zstd":
         deltas = total <= DELTAS_ZSTD_BYTES_MAX * values
         zstd_dictionary = _train_zstd(inputs, tables, outputs, options, deltas=deltas)
-        return Encoding(table_format, deltas=deltas, zstd_dictionary=zstd_dictionary)
+        return Encoding(deltas=deltas, zstd_dictionary=zstd_dictionary)
     size = _sample_bytes(total)
     if not size:
-        return Encoding(table_format, deltas=_with_deltas(table_format, total, values))
+        return Encoding(deltas=_with_deltas(total, values))
 
     # The candidates are the dictionaries with which the inputs have packed the most bytes.
     packed = [table for table in tables if table.properties["codec"] == "symbols"]
@@ -188,16 +183,16 @@ def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table
     train = size >= 2 * largest_earlier_sample or total >= RETRAIN_BYTES // 2
     stored: float = sum(table.properties["stored_value_bytes"] for table in packed)
     if len(weights) == 1 and len(packed) == len(tables) and not train:  # all inputs agree, so no sample is needed
-        return Encoding(table_format, kept[0] if kept else None, deltas=_with_deltas(table_format, stored, values))
+        return Encoding(kept[0] if kept else None, deltas=_with_deltas(stored, values))
 
     # Compare the candidates, and perhaps a new dictionary, on a sample of all inputs.
-    sample = Sample(_symbols_bytes_max(options, table_format))
+    sample = Sample(_symbols_bytes_max(options))
     starts = _sample_starts(tables, _value_bytes, max(size // SAMPLE_RUN_BYTES, 1))
     sample.take_at(inputs.cursor(), starts, size // len(starts))
     dictionary = _best(sample, kept, total, tables=outputs, train=train or len(weights) > CANDIDATES_MAX)
     unpacked_bytes = total - sum(weights.values())  # the values of the inputs that are not packed yet
     stored += unpacked_bytes * sample.packed_share(dictionary)
-    return Encoding(table_format, dictionary, deltas=_with_deltas(table_format, stored, values))
+    return Encoding(dictionary, deltas=_with_deltas(stored, values))
 
 
 def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options: LsmOptions, *, deltas: bool) -> bytes:

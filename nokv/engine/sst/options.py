@@ -34,9 +34,9 @@ class LsmOptions(NamedTuple):
 
     `compression` applies to level 2 and below, to `compact()` and to exported tables and value files.
     `upper_compression` applies to flushes and level 1. "lz4" selects the fast encodings of a table format, and "zstd"
-    the small ones, which format 3 does not have. "auto" means "lz4", except in format 2."""
+    the small ones. "auto" means "lz4", except in format 2."""
 
-    table_format: int = 0  # 2 to 4; 0 means 4
+    table_format: int = 0  # 2 or 4; 0 and 3 mean 4
     block_bytes: int = 4096  # format 2: the size of a block that is stored plain or as lz4
     compressed_block_bytes: int = 49152  # the size of a zstd block in format 2, and of any block in later ones
     restart_interval: int = 16  # the maximum number of consecutive keys that share prefixes
@@ -57,6 +57,11 @@ class LsmOptions(NamedTuple):
     value_garbage_percent: int = 50  # a value file with more garbage than this is rewritten
     file_sync_bytes: int = 0  # tables and value files are synced in pieces of this size; 0 means only at their end
 
+    @property
+    def written_format(self) -> int:
+        """The format of the tables that flushes and compactions write."""
+        return 2 if self.table_format == 2 else NEWEST_TABLE_FORMAT
+
     def check(self) -> None:
         """Raise UsageError if an option has a bad value."""
         for name in ("compression", "upper_compression"):
@@ -66,7 +71,7 @@ class LsmOptions(NamedTuple):
             if type(value := getattr(self, name)) is not int or not low <= value <= high:
                 raise UsageError(f"option {name}={value!r} must be an int from {low} to {high}")
         if self.table_format == 1:
-            raise UsageError("option table_format must be 2, 3 or 4, or 0 for the default")
+            raise UsageError("option table_format must be 2 or 4, or 0 for the default")
 
     @classmethod
     def take(cls, options: MutableMapping[str, Any]) -> LsmOptions:

@@ -3,7 +3,7 @@
 A table is written from front to back under a temporary name, and is then synced and renamed. It is part of the
 database once the manifest names it. Until then it is a leftover, which the next open removes.
 
-A table has format 3 or 4 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which all releases read.
+A table has format 4 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which all releases read.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.encoding import Encoding
-from nokv.engine.sst.options import LsmOptions, codec_for
+from nokv.engine.sst.options import NEWEST_TABLE_FORMAT, LsmOptions, codec_for
 from nokv.env.ownership import partial_path
 from nokv.env.ports import Files
 
@@ -64,9 +64,10 @@ def new_builder(
 
     `external` marks a table for another directory, and `families` has the encoded names of its families. Large
     values go to `sink`, which writes them to value files."""
-    encoding = encoding or Encoding(table_format=2)
-    compression = codec_for(compression, encoding.table_format)
-    small_blocks = encoding.table_format == 2 and compression != "zstd"
+    table_format = 2 if encoding is None else NEWEST_TABLE_FORMAT
+    encoding = encoding or Encoding()
+    compression = codec_for(compression, table_format)
+    small_blocks = table_format == 2 and compression != "zstd"
     return TableBuilder(
         file,
         compression=compression,
@@ -78,7 +79,7 @@ def new_builder(
         external=external,
         families=families,
         sink=sink,
-        version=encoding.table_format,
+        version=table_format,
         dictionary=encoding.dictionary,
         queue=encoding.queue,
         deltas=encoding.deltas,

@@ -90,8 +90,8 @@ class Salvage:
 
     @property
     def encoding(self) -> Encoding | None:
-        """An encoding for the new table that every release which read the old one can read."""
-        return Encoding(self._format, self._remains.dictionary) if self._groups else None
+        """The encoding for the new table, which keeps the dictionary. It is None for the formats without groups."""
+        return Encoding(self._remains.dictionary) if self._groups else None
 
     @property
     def is_another_table(self) -> bool:

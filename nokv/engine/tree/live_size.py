@@ -120,7 +120,7 @@ def _entries_by_stored_bytes(table: Table, alone: Version, count: int) -> list[E
     # Values stay packed, or one that compresses well would get the shares of the others in its block.
     dictionary = table.dictionary()
     digest = bytes(DIGEST_SIZE) if dictionary is None else dictionary.digest
-    cursor = alone.cursor(digest, VALUE_BYTES_LIMIT + 1, table_format=4)
+    cursor = alone.cursor(digest, VALUE_BYTES_LIMIT + 1)
     return entries_at(
         table, cursor, lambda size: ((part * size + rng.randrange(size)) // count for part in range(count))
     )

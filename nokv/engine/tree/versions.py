@@ -35,7 +35,7 @@ from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
-from nokv._ext.sst.table import FORMAT_VERSION, Table
+from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv.engine.access import NEEDS_REOPEN
 from nokv.engine.compaction.picker import (
@@ -112,7 +112,7 @@ class VersionSet:
         self.read_only = read_only
         self._clock = clock
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.table_format: int = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
+        self.table_format: int = self.options.written_format  # of flushes and compactions
         self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
 
@@ -593,8 +593,7 @@ class VersionSet:
     # -- flush and compaction -----------------------------------------------------------------------------------------
     def flush_encoding(self, source: OwnedCursor, on_training: Callable[[], None] = lambda: None) -> Encoding | None:
         """Return the encoding for a flush of `source`, or None for format 2. This may train a dictionary first."""
-        table_format = self.table_format
-        return self.runner.flush_encodings.choose(source, table_format, on_training) if table_format >= 3 else None
+        return self.runner.flush_encodings.choose(source, on_training) if self.table_format >= 4 else None
 
     def write_level0(
         self,

@@ -41,7 +41,7 @@ def test_a_damaged_source_gives_no_backup(tmp_path):
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("table_format", [2, 3, 4])
+@pytest.mark.parametrize("table_format", [2, 4])
 def test_no_damaged_byte_of_a_source_reaches_a_backup(tmp_path, table_format):
     """Damage is an error, unless it is in a part that holds no live rows, such as a filter."""
     rng, source, place, refused = random.Random(table_format), tmp_path / "db", tmp_path / "place", 0

@@ -59,7 +59,11 @@ def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed
     """Reads are interrupted in every kind of table and cursor. That must not leave wrong skip caches behind."""
     random, model, outcomes = Random(seed), {}, Counter()
     keys = [b"%04d" % number + b"x" * random.choice([0, 50]) for number in range(3000)]
-    options = {"table_format": 2 + seed % 3, "compression": ["lz4", "zstd"][seed // 3], "value_file_threshold": 4000}
+    options = {
+        "table_format": [2, 4, 4][seed % 3],
+        "compression": ["lz4", "zstd"][seed // 3],
+        "value_file_threshold": 4000,
+    }
     sizes = {
         "table_bytes": 1 << 16,
         "level_base_bytes": 1 << 17,
@@ -180,7 +184,7 @@ READS = {
 
 @pytest.mark.sample(4)
 @linux
-@pytest.mark.parametrize(("cold", "read"), [*((4, read) for read in READS), (3, "get"), (2, "get")], indirect=["cold"])
+@pytest.mark.parametrize(("cold", "read"), [*((4, read) for read in READS), (2, "get")], indirect=["cold"])
 def test_a_read_that_misses_the_page_cache_takes_only_its_own_pages_from_the_disk(cold, read):
     keys = KEYS[100:6000:400]
     assert bytes_read_by(READS[read](cold, key) for key in keys) <= len(keys) * (32 << 10)
@@ -233,7 +237,7 @@ def turns_during(reads: Iterable[object]) -> int:
 @pytest.mark.long(ci=True)
 @linux
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
+@pytest.mark.parametrize("cold", [2, 4], indirect=True)
 def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read):
     """That also holds for pages which were read before and have been evicted since."""
     keys = Random(1).sample(KEYS[:6000], 400)
@@ -248,7 +252,7 @@ def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read)
 @pytest.mark.long(ci=True)
 @linux
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
+@pytest.mark.parametrize("cold", [2, 4], indirect=True)
 def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_another_has_waited(cold, tmp_path, read):
     for key in KEYS[100:6000:1500]:
         attempt = partial(READS[read], cold, key)

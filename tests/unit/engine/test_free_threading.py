@@ -107,7 +107,7 @@ def value_of(key, version=0):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("table_format", "compression"), [(2, "zstd"), (3, "lz4"), (4, "lz4"), (4, "zstd")])
+@pytest.mark.parametrize(("table_format", "compression"), [(2, "zstd"), (4, "lz4"), (4, "zstd")])
 def test_readers_share_tables(tmp_path, table_format, compression):
     keys = [b"%06d" % n for n in range(3000)]
     model = {key: value_of(key) for key in keys}

@@ -14,7 +14,6 @@ WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"key%04d" % n for n in range(300)]
 ENCODINGS = {
     "format 2": {"table_format": 2, "block_bytes": 500},
-    "format 3": {"table_format": 3},
     "records": {},
     "deltas": {},
     "zstd": {"upper_compression": "zstd", "compressed_block_bytes": 700},

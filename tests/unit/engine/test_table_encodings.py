@@ -173,10 +173,10 @@ def size_after_compaction(path, pairs, **options):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("shape", "share"), [("counters", 0.5), ("records", 1.01), ("large values", 0.6)])
+@pytest.mark.parametrize(("shape", "share"), [("counters", 0.55), ("records", 0.35), ("large values", 0.42)])
 def test_the_encoding_fits_the_data(tmp_path, shape, share):
-    old, new = (size_after_compaction(tmp_path / str(n), SHAPES[shape], table_format=n) for n in (3, 4))
-    assert new < share * old
+    raw_bytes = sum(len(key) + len(value) for key, value in SHAPES[shape].items())
+    assert size_after_compaction(tmp_path, SHAPES[shape]) < share * raw_bytes
 
 
 @pytest.mark.long(ci=True)
@@ -243,10 +243,10 @@ def test_a_value_that_cannot_be_unpacked_fails_only_the_reads_that_need_it(tmp_p
 @pytest.mark.long(ci=True)
 def test_a_compaction_converts_between_all_encodings(tmp_path):
     """Each encoding is converted to each other one, including the value files, which releases up to 0.3.0 must read."""
-    choices = [{"table_format": 2}, {"table_format": 3}, {}, {"compression": "zstd", "upper_compression": "zstd"}]
+    choices = [{"table_format": 2}, {}, {"compression": "zstd", "upper_compression": "zstd"}]
     choices.append({"compression": "none"})
     rng, model = random.Random(4), {}
-    for turn, choice in enumerate([0, 1, 0, 2, 0, 3, 0, 4, 1, 2, 1, 3, 1, 4, 2, 3, 2, 4, 3, 4, 0]):
+    for turn, choice in enumerate([0, 1, 0, 2, 0, 3, 1, 2, 1, 3, 2, 3, 0]):
         options = choices[choice]
         with nokv.open(tmp_path, value_file_threshold=20_000, **options) as db:
             for words in (1, 1, 30, 700, 3000):
@@ -280,7 +280,7 @@ def test_a_shared_directory_writes_format_4_unless_it_is_given_another(tmp_path)
             db.flush()
         return opened(max(tmp_path.glob("*.sst")).read_bytes()).version, max(tmp_path.glob("*.val")).read_bytes()[8]
 
-    assert [flushed_version(), flushed_version(table_format=3), flushed_version()] == [(4, 2), (3, 1), (4, 2)]
+    assert [flushed_version(table_format=number) for number in (0, 2, 3)] == [(4, 2), (2, 1), (4, 2)]
 
 
 @pytest.mark.long(ci=True)

@@ -1,4 +1,4 @@
-"""Table format 3: groups of records, packed values and the hash index, against a model and against damage."""
+"""Table format 4: groups of records, packed values and the hash index, against a model and against damage."""
 
 import itertools
 import random
@@ -42,7 +42,7 @@ def trained(values):
 
 
 def records(entries, codec="lz4", **options):
-    return build(entries, codec, version=3, **options)
+    return build(entries, codec, version=4, **options)
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def sample():
 @settings(max_examples=40, deadline=None)
 def test_a_table_agrees_with_the_model(entries, extra, bloom, block):
     table = opened(records(entries, bloom_bits=bloom, block_bytes=block))
-    assert (table.version, table.verify()) == (3, len(entries))
+    assert (table.version, table.verify()) == (4, len(entries))
     check_reads(entries, table.get, table.cursor(), extra)
     newest = [next(group) for _, group in itertools.groupby(entries, key=lambda e: e[0])]
     table = opened(records([(k, 0, kind, v) for k, _, kind, v in newest], block_bytes=block), global_sequence=7)
@@ -73,7 +73,7 @@ def test_a_table_agrees_with_the_model(entries, extra, bloom, block):
 
 @pytest.mark.parametrize("stem", [b"", b"x" * 253, b"x" * 300])
 def test_versions_and_long_prefixes_cross_groups_and_blocks(stem, dictionary):
-    """Keys with equal heads need the binary search, and a level may mix formats."""
+    """A level may also mix formats."""
     rng = random.Random(3)
     keys = sorted({b"\0" + stem + rng.choice([b"a", b"ab\0\0\0\0", b"b" * 9]) + b"%d" % n for n in range(150)})
     sequences = {
@@ -113,7 +113,7 @@ def test_values_of_every_shape_come_back(dictionary):
     values += [bytes(size) for size in (15, 16, 65_535, 65_540, 4 << 20, (4 << 20) + 1)]
     values += [b"a long distance" * 3 + rng.randbytes(65_500) + b"a long distance" * 3 + bytes(20_000)]
     file = MemoryFile()
-    builder = TableBuilder(file, compression="lz4", version=3, dictionary=dictionary)
+    builder = TableBuilder(file, compression="lz4", version=4, dictionary=dictionary)
     entries = [(b"\0%04d" % n, 1, 1 + n % 2, n.to_bytes(8, "little") * (n % 2) + v) for n, v in enumerate(values)]
     for key, sequence, kind, value in entries:
         builder.add(key, value, sequence, kind)
@@ -188,7 +188,7 @@ def test_a_get_reads_only_its_own_group():
 
 def test_a_group_with_a_right_checksum_is_still_parsed_with_care(sample, dictionary):
     good, rng = records(sample, dictionary=dictionary, block_bytes=4096, restart_interval=16), random.Random(5)
-    end = 6 + ((good[4] & 127 | good[5] << 7) >> 1)
+    end = 6 + ((good[4] & 127 | good[5] << 7) >> 3)
     assert crc32c(good[4:end]) == struct.unpack_from("<I", good)[0]
     refused = 0
     for _ in range(1500):
@@ -230,8 +230,8 @@ def flushed(dictionary, meanwhile=None):
         expiry = rng.choice([1, 1 << 40]).to_bytes(8, "little") if kind == 2 else b""
         mem.insert(sequence, kind, b"\0%04d" % rng.randrange(1500), expiry + value if kind else b"", sequence - 1)
     source, file = Store._memtable_cursor(Store.__new__(Store), mem), MemoryFile()
-    queue = None if meanwhile is None else PackQueue(source, dictionary, 3)
-    builder = TableBuilder(file, compression="lz4", version=3, dictionary=dictionary, queue=queue)
+    queue = None if meanwhile is None else PackQueue(source, dictionary)
+    builder = TableBuilder(file, compression="lz4", version=4, dictionary=dictionary, queue=queue)
     source.seek_first()
     helper = None if meanwhile is None else meanwhile(queue)
     builder.fill(source, VersionFilter([1000], now_ms=2), 1 << 40)
@@ -273,13 +273,13 @@ def fill(db, model, rng, vocabulary=WORDS, count=800):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("table_format", "compression"), [(4, "auto"), (4, "zstd"), (4, "none"), (3, "auto")])
-def test_a_value_file_is_the_same_if_a_writer_has_packed_its_values(tmp_path, monkeypatch, table_format, compression):
+@pytest.mark.parametrize("compression", ["auto", "zstd", "none"])
+def test_a_value_file_is_the_same_if_a_writer_has_packed_its_values(tmp_path, monkeypatch, compression):
     rng, queues, files = random.Random(5), [], []
     values = [*(text(rng, count, WORDS) for count in (200, 500, 900, 20_000, 30_000)), rng.randbytes(70_000)]
     monkeypatch.setattr(Flusher, "_share", lambda _flusher, queue: queues.append((queue, queue.work(1000))))
     for helped in (False, True):
-        options = {"table_format": table_format, "compression": compression, "value_file_threshold": 1000}
+        options = {"compression": compression, "value_file_threshold": 1000}
         with nokv.open(tmp_path / str(helped), **options) as db:
             for number, value in enumerate(values):
                 db.put(b"%d" % number, value)

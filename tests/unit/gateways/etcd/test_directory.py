@@ -16,4 +16,4 @@ def test_a_directory_writes_the_newest_table_format_unless_an_option_names_anoth
 
     assert [newest_format(), newest_format()] == [4, 4]
     assert [newest_format(table_format=2), newest_format()] == [2, 4]
-    assert [newest_format(table_format=3), newest_format()] == [3, 4]
+    assert [newest_format(table_format=3), newest_format()] == [4, 4]
