@@ -172,12 +172,18 @@ def with_engine_lock(code: str) -> str:
     return code.replace('#include "Python.h"', '#define NOKV_ENGINE_LOCK\n#include "lock.h"', 1)
 
 
-def correct_list_appends(source: Path) -> None:
+def correct_list_appends(sources: list[Path]) -> None:
     """If a list comprehension runs out of memory, Cython 3.3 releases the item twice. Leave that to the caller."""
-    code = source.read_text("utf-8")
-    code, count = re.subn(r"(result = PyList_Append\(list, x\);\s+)(?=Py_DECREF\(x\);)", r"\1if (result == 0) ", code)
-    if count:
-        source.write_text(code, "utf-8")
+    faulty = r"(result = PyList_Append\(list, x\);\s+)(?=Py_DECREF\(x\);)"
+    definitions = corrections = 0
+    for source in sources:
+        code, count = re.subn(faulty, r"\1if (result == 0) ", source.read_text("utf-8"))
+        if count:
+            source.write_text(code, "utf-8")
+        definitions += len(re.findall(r"int __Pyx_ListComp_AppendAndDecref\([^;{]*\{", code))
+        corrections += code.count("if (result == 0) Py_DECREF(x);")
+    if not definitions or corrections != definitions:
+        raise SystemExit("this version of Cython appends to lists in a way that setup.py does not know how to correct")
 
 
 def extension(name: str, source: str) -> Extension:
@@ -217,8 +223,8 @@ class BuildExtensions(build_ext):
         version = subprocess.run([*self.compiler.compiler_so, "--version"], capture_output=True, text=True).stdout
         for ext in self.extensions:
             ext.sources = sources[ext.name]
-            correct_list_appends(Path(ext.sources[0]))
             ext.extra_compile_args += optimization(ext.name, gcc="Free Software Foundation" in version)
+        correct_list_appends([Path(ext.sources[0]) for ext in self.extensions])
         super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
