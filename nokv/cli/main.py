@@ -425,6 +425,7 @@ def _run_command(
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # escape characters that the encoding lacks
+    stderr = sys.stderr
     try:
         result = command.main(args=argv, prog_name=name, standalone_mode=False)
         sys.stdout.flush()
@@ -435,9 +436,8 @@ def _run_command(
         click.echo(error.format_message())
         return 0
     except (BrokenPipeError, SystemExit) as stop:
-        # Click turns a broken pipe into SystemExit(1), and wraps stdout to ignore further errors.
-        click_saw_broken_pipe = "PacifyFlush" in type(sys.stdout).__name__
-        if isinstance(stop, SystemExit) and not click_saw_broken_pipe:
+        # Click turns a broken pipe into SystemExit(1), after it has wrapped both streams to ignore further errors.
+        if isinstance(stop, SystemExit) and (stop.code != 1 or sys.stderr is stderr):
             raise
         if not is_output_unread():  # It was another pipe, such as the FILE of an export, which now lacks rows.
             return _report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)

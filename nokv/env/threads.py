@@ -16,10 +16,12 @@ class ShieldedThread(threading.Thread):
     and waits for it. The starter is made with `_thread`, which does not use the registry. A start therefore needs room
     for two threads.
 
-    An interrupt ends only that wait. The caller must expect that the thread may still begin."""
+    An interrupt ends only that wait. The caller must expect that the thread may still begin.
+
+    This relies on private names of CPython. If one is missing, the thread starts in the ordinary way."""
 
     def start(self) -> None:
-        if threading.get_ident() != threading.main_thread().ident or _holds_registry():
+        if threading.get_ident() != threading.main_thread().ident or not _can_use_starter():
             super().start()
             return
         errors: list[BaseException] = []
@@ -39,9 +41,12 @@ class ShieldedThread(threading.Thread):
             errors.append(error)
 
 
-def _holds_registry() -> bool:
-    """Return True if this thread holds the lock of the registry, so that no other thread could make a start.
+def _can_use_starter() -> bool:
+    """Return False if CPython lacks a name that a starter needs, or if this thread holds the lock of the registry.
 
-    The caller is then a finalizer or a signal handler that has interrupted a function such as `threading.enumerate`."""
-    lock = threading._active_limbo_lock  # type: ignore[attr-defined]  # `threading` has no public way to ask this
-    return hasattr(lock, "_is_owned") and lock._is_owned()  # gevent puts a plain lock there
+    In the latter case no other thread could make a start. The caller is then a finalizer or a signal handler that has
+    interrupted a function such as `threading.enumerate`."""
+    lock = getattr(threading, "_active_limbo_lock", None)  # `threading` has no public way to ask this
+    if lock is None or not hasattr(_thread, "start_joinable_thread"):
+        return False
+    return not (hasattr(lock, "_is_owned") and lock._is_owned())  # gevent puts a plain lock there

@@ -14,10 +14,21 @@ from libc.stdint cimport int64_t
 cdef extern from *:
     """
     static __thread int64_t nokv_budget = -1;
-    static __thread struct _PyInterpreterFrame* nokv_caller;    /* the frame that has begun the inline call */
+    static __thread void* nokv_caller;      /* the frame that has begun the inline call */
 
-    /* This needs no GIL, and unlike PyEval_GetFrame it creates no object. */
-    static inline struct _PyInterpreterFrame* nokv_frame(void) { return PyGILState_GetThisThreadState()->current_frame; }
+    #if PY_VERSION_HEX < 0x03100000 && !defined(NOKV_PORTABLE)
+    /* This needs no GIL and creates no object. The field is private, so it is read only in versions that were tested. */
+    static inline void* nokv_frame(void) { return PyGILState_GetThisThreadState()->current_frame; }
+    #define nokv_code_of(frame) PyUnstable_InterpreterFrame_GetCode((struct _PyInterpreterFrame*)(frame))
+    #else
+    static void* nokv_frame(void) {
+        PyGILState_STATE state = PyGILState_Ensure();
+        PyFrameObject* frame = PyEval_GetFrame();       /* It lives at least as long as its function runs. */
+        PyGILState_Release(state);
+        return frame;
+    }
+    #define nokv_code_of(frame) ((PyObject*)PyFrame_GetCode((PyFrameObject*)(frame)))
+    #endif
 
     static int nokv_is_own_frame(PyFrameObject* frame) {
         PyObject* globals = PyFrame_GetGlobals(frame);
@@ -30,7 +41,8 @@ cdef extern from *:
 
     /* Return 1 if only NoKV's frames lie between the running one and the caller's. The GIL must be held. */
     static int nokv_has_only_own_frames(void) {
-        PyObject* caller = PyUnstable_InterpreterFrame_GetCode(nokv_caller);
+        if (nokv_caller == NULL) return 0;
+        PyObject* caller = nokv_code_of(nokv_caller);
         PyFrameObject* frame = PyThreadState_GetFrame(PyThreadState_Get());
         int has_arrived = 0;
         while (frame != NULL && !has_arrived) {

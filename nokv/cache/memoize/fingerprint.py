@@ -21,7 +21,7 @@ from itertools import chain, count
 from operator import attrgetter
 from string.templatelib import Interpolation, Template
 from types import BuiltinFunctionType, FunctionType, MappingProxyType, MethodType, ModuleType
-from typing import Any, NoDefault, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple, _SpecialForm
+from typing import Any, NoDefault, NoReturn, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple
 
 from nokv.cache.classes import argument_name, class_name
 from nokv.cache.codec import SCALARS
@@ -36,6 +36,7 @@ COLUMN_ITEMS_MIN = 16  # a collection of this size is taken apart class by class
 _MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
 _PICKLE_PROTOCOL = 4
 _FUNCTION_TYPES = (FunctionType, MethodType, BuiltinFunctionType, functools.partial, type(functools.cache(len)))
+_SPECIAL_FORM = type(NoReturn)  # `typing` has no public name for the class of `Final`, `Literal` and the like
 _SINGLETON_TYPES = frozenset(map(type, (..., NotImplemented, NoDefault, functools.Placeholder)))
 _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
@@ -127,7 +128,7 @@ class Fingerprint:
             return f"logger({value.name!r})"
         if cls in _TYPE_DEFINITIONS:
             return self._type_definition(value)
-        if cls in _SINGLETON_TYPES or issubclass(cls, _SpecialForm):
+        if cls in _SINGLETON_TYPES or issubclass(cls, _SPECIAL_FORM):
             return repr(value)
         if value is self._cache:
             return "cache"

@@ -107,6 +107,17 @@ def test_a_thread_starts_if_the_registry_has_a_plain_lock_as_under_gevent(monkey
     assert ran.wait(20)
 
 
+@pytest.mark.parametrize(
+    ("module", "name"), [("_thread", "start_joinable_thread"), ("threading", "_active_limbo_lock")]
+)
+def test_a_thread_starts_if_python_lacks_a_private_name(monkeypatch, module, name):
+    others = {key: value for key, value in vars(sys.modules[module]).items() if key != name}
+    monkeypatch.setattr(f"nokv.env.threads.{module}", SimpleNamespace(**others))
+    ran = threading.Event()
+    ShieldedThread(target=ran.set).start()
+    assert ran.wait(20)
+
+
 def test_no_finalizer_runs_on_the_thread_that_makes_a_start(monkeypatch):
     """It could wait for a lock of the caller, who waits for the start."""
     collects, start_thread = [], threading.Thread.start
