@@ -124,8 +124,10 @@ class TransactionWorld:
 
         client.backend.has_priority = False  # type: ignore[misc]  # these stores take no claims
 
-        async def attempt(route: Route, commands: bytes, *, write: bool, read_ts: int, **_: Any) -> Any:
-            return await self.attempt(client, route, commands, write=write, read_ts=read_ts)
+        async def attempt(
+            route: Route, commands: bytes, *, write: bool, read_ts: int = 0, seen_ts: int = 0, **_: Any
+        ) -> Any:
+            return await self.attempt(client, route, commands, write=write, read_ts=seen_ts if write else read_ts)
 
         client.backend.sender.attempt = attempt  # type: ignore[method-assign]
         self.clients.append(client)

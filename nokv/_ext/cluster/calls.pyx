@@ -406,9 +406,7 @@ cdef class CallBatch:
             group.key_regions = request.key_regions()
             if self.write:
                 group.write = True
-                # In a read, `read_ts` is the timestamp to read at, and stays 0 here for the newest data. In a write, the same
-                # field is a lower bound: the store commits above it.
-                group.read_ts = after_ts
+                group.seen_ts = after_ts
                 group.ts_reached = after_ts != 0    # the store need not ask a coordinator whether it is in the future
             else:
                 group.answer_bytes_max = answer_bytes_max

@@ -8,6 +8,7 @@ class RegionCommands:
     conf_version: int
     version: int
     read_ts: int
+    seen_ts: int
     deadline_ms: int
     answer_bytes_max: int
     write: bool

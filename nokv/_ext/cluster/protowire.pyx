@@ -38,7 +38,9 @@ cdef enum:      # field numbers, by message
 @cython.final
 @cython.no_gc
 cdef class RegionCommands:
-    """The RegionCommands message of kv.proto. The fields of its context and epoch are attributes of its own."""
+    """The RegionCommands message of kv.proto. The fields of its context and epoch are attributes of its own.
+
+    Only a read has a `read_ts`. Only a write has a `seen_ts`, above which it commits. They share one field on the wire."""
 
     def __cinit__(self):
         self.commands = b""
@@ -124,6 +126,8 @@ cdef inline size_t number_size(uint64_t value) noexcept:
 
 cdef int put_group(Writer* w, RegionCommands group) except -1:
     cdef size_t epoch_size = number_size(group.conf_version) + number_size(group.version)
+    if group.read_ts if group.write else group.seen_ts:
+        raise ValueError("a write cannot have a read_ts, nor a read a seen_ts")
     put_number(w, GROUP_ID, group.request_id)
     # The tag and the length of the epoch take two bytes, because it is shorter than 128.
     put_head(w, GROUP_CONTEXT, number_size(group.region_id) + 2 + epoch_size + number_size(group.store_id))
@@ -134,7 +138,7 @@ cdef int put_group(Writer* w, RegionCommands group) except -1:
     put_number(w, CONTEXT_STORE_ID, group.store_id)
     put_number(w, GROUP_WRITE, group.write)
     put_number(w, GROUP_DEADLINE_MS, group.deadline_ms)
-    put_number(w, GROUP_READ_TS, group.read_ts)
+    put_number(w, GROUP_READ_TS, group.seen_ts if group.write else group.read_ts)
     put_bytes(w, GROUP_COMMANDS, group.commands)
     put_number(w, GROUP_ANSWER_BYTES_MAX, group.answer_bytes_max)
     put_number(w, GROUP_MORE, group.more)
@@ -320,6 +324,9 @@ cdef RegionCommands read_group(Reader r):
                 group.follower = field.value != 0
             elif field.number == GROUP_TS_REACHED:
                 group.ts_reached = field.value != 0
+    if group.write:
+        group.seen_ts = group.read_ts
+        group.read_ts = 0
     if passing is not None:
         group.passing = tuple(passing)
     if key_regions is not None:

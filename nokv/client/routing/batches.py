@@ -289,7 +289,7 @@ class Batcher:
                 route,
                 request.commands(),
                 write=request.write,
-                read_ts=sender.seen_ts if request.write else 0,
+                seen_ts=sender.seen_ts if request.write else 0,
                 deadline=deadline,
                 key_regions=request.key_regions(),
                 more=more,

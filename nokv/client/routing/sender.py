@@ -222,8 +222,8 @@ class Sender:
 
     async def write_group(self, route: Route, writes: Sequence[Write], deadline: float) -> None:
         """Make one attempt to apply plain writes atomically in one region, above everything this client has seen."""
-        after_ts = self.seen_ts
-        reply, packed = await self.attempt(route, pack_writes(writes), write=True, read_ts=after_ts, deadline=deadline)
+        seen_ts = self.seen_ts
+        reply, packed = await self.attempt(route, pack_writes(writes), write=True, seen_ts=seen_ts, deadline=deadline)
         self.seen_ts = reply.commit_ts
         (result,) = results_of(packed, 1)
         if result != len(writes):
@@ -237,11 +237,12 @@ class Sender:
         commands: bytes,
         *,
         write: bool,
-        read_ts: int,
+        read_ts: int = 0,
+        seen_ts: int = 0,
         left_s: float,
         key_regions: Sequence[int] = (),
     ) -> RegionCommands:
-        """Return the request that carries these commands. A write commits above `read_ts`, and a read sees its data."""
+        """Return the request for these commands. A read is at `read_ts`, and a write commits above `seen_ts`."""
         request = commands_to(route.region, store_id, commands, left_s)
         if write:
             request.write = True
@@ -251,6 +252,9 @@ class Sender:
             request.read_ts = read_ts
             # The store need not ask a coordinator whether a timestamp that the client has seen is in the future.
             request.ts_reached = read_ts <= self._seen_ts
+        elif seen_ts:
+            request.seen_ts = seen_ts
+            request.ts_reached = seen_ts <= self._seen_ts
         if key_regions:
             request.key_regions = tuple(key_regions)
         return request
@@ -261,7 +265,8 @@ class Sender:
         commands: bytes,
         *,
         write: bool,
-        read_ts: int,
+        read_ts: int = 0,
+        seen_ts: int = 0,
         deadline: float,
         key_regions: Sequence[int] = (),
         more: bool = False,
@@ -291,11 +296,18 @@ class Sender:
         # 2. Build the request.
         left_s = self.deadlines.left(deadline)
         request = self.new_request(
-            route, store_id, commands, write=write, read_ts=read_ts, left_s=left_s, key_regions=key_regions
+            route,
+            store_id,
+            commands,
+            write=write,
+            read_ts=read_ts,
+            seen_ts=seen_ts,
+            left_s=left_s,
+            key_regions=key_regions,
         )
         if answer_bytes_max:
             request.answer_bytes_max = answer_bytes_max
-        if read_ts and not write:
+        if read_ts:
             request.passing = tuple(self.resolver.passing(read_ts))
         elif write and (rank := current_rank(self.resolver) if rank is None else rank):
             request.passing = (rank,)

@@ -74,7 +74,7 @@ class ClusterClaim:
         rank, deadline = self._scope.rank, self._sender.deadlines.now() + RELEASE_S
         ended = encode_claim(ClaimMessage(rank, 0, [], ClaimKind.POLL))  # Both releases know this kind.
         with contextlib.suppress(Again, NoKVError):
-            await self._sender.attempt(route, ended, write=True, read_ts=0, deadline=deadline, rank=rank)
+            await self._sender.attempt(route, ended, write=True, deadline=deadline, rank=rank)
 
 
 async def wait_for_claims(sender: Sender, keys: list[Range], deadline: float, cause: NoKVError) -> Scope | None:
@@ -135,7 +135,7 @@ async def _send(sender: Sender, route: Route, message: ClaimMessage, timeout_s: 
 
     async def attempt(sent: ClaimMessage) -> None:
         commands = encode_claim(sent)
-        await sender.attempt(route, commands, write=True, read_ts=0, deadline=deadline, waits_s=ANSWER_S, rank=rank)
+        await sender.attempt(route, commands, write=True, deadline=deadline, waits_s=ANSWER_S, rank=rank)
 
     try:
         await attempt(message)

@@ -111,7 +111,7 @@ class Steps:
         """
         try:
             _, packed = await self._sender.attempt(
-                route, encode_step(step), write=True, read_ts=self._sender.seen_ts, deadline=deadline
+                route, encode_step(step), write=True, seen_ts=self._sender.seen_ts, deadline=deadline
             )
         except Indeterminate as error:
             if doubt is not None:

@@ -30,7 +30,7 @@ class Tap:
         def tapped(route: Any, commands: bytes, **options: Any) -> Awaitable[Any]:
             step = decode_step(commands, b"", b"") if is_step(commands) else None
             steps = [] if step is None else list(step.parts)
-            plain = "write" if options["write"] else "read at" if options["read_ts"] else "read"
+            plain = "write" if options["write"] else "read at" if options.get("read_ts") else "read"
             self.requests.append("+".join(sorted({one.kind.name for one in steps})) or plain)
             return self.intercept(steps, partial(attempt, route, commands, **options))
 

@@ -188,7 +188,7 @@ class Transcript(Stage):
 
     async def _attempt(self, attempt: Any, route: Any, commands: bytes, *, write: bool, **options: Any) -> Any:
         step = decode_step(commands, b"", b"") if write and is_step(commands) else None
-        line = self._request(step, commands, write, options["read_ts"])
+        line = self._request(step, commands, write, options.get("read_ts", 0))
         at, send = len(self.lines), partial(attempt, route, commands, write=write, **options)
         self.lines.append(line)
         fault = next((one for one in self._faults if one[0] in line), None)

@@ -60,7 +60,7 @@ class ScriptedRegions:
     async def clear(self, errors, deadline, read_ts):
         return False
 
-    async def attempt(self, route, commands, *, write, read_ts, deadline):
+    async def attempt(self, route, commands, *, write, deadline, seen_ts=0):
         assert write
         self.deadlines.left(deadline)  # raises if it has passed
         self.sent.append(step := decode_step(commands, route.region.start_key, route.region.end_key))
@@ -78,7 +78,7 @@ class ScriptedRegions:
     # -- the batcher --------------------------------------------------------------------------------------------------
     async def _result(self, key, packed, deadline):
         try:
-            return (await self.attempt(self.find(key), packed, write=True, read_ts=0, deadline=deadline))[1]
+            return (await self.attempt(self.find(key), packed, write=True, deadline=deadline))[1]
         except Indeterminate:
             return UNSURE
 

@@ -45,7 +45,7 @@ def test_concurrent_requests_go_on_to_the_next_voter(refusal, requests):
                 raise sender._judge(route, REFUSALS[refusal], True)
 
         async def write(route, _positions):
-            await sender.attempt(route, b"", write=True, read_ts=0, deadline=deadline)
+            await sender.attempt(route, b"", write=True, deadline=deadline)
 
         sender._exchange = exchange
         await sender.everywhere([(b"%d" % n, bytes(GROUP_BYTES_MAX)) for n in range(requests)], write, deadline)

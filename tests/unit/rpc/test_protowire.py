@@ -44,6 +44,8 @@ def assert_same(ours: Any, message: Any) -> None:
             assert ours.error == value.SerializeToString()
         elif field.message_type is not None:
             assert_same(ours, value)
+        elif field.name == "read_ts" and isinstance(message, kv_pb2.RegionCommands):
+            assert (ours.read_ts, ours.seen_ts) == ((0, value) if message.write else (value, 0))
         else:
             assert getattr(ours, field.name) == (tuple(value) if hasattr(value, "extend") else value), field.name
 
@@ -83,6 +85,15 @@ def test_unknown_fields_are_skipped_and_repeated_ones_need_not_be_packed() -> No
 def test_malformed_messages_are_refused(decode: Any, data: bytes) -> None:
     with pytest.raises(Corruption):
         decode(data)
+
+
+@pytest.mark.parametrize(("write", "name"), [(True, "read_ts"), (False, "seen_ts")])
+def test_the_timestamp_of_the_other_kind_of_request_is_refused(write: bool, name: str) -> None:
+    group = protowire.RegionCommands(b"")
+    group.write = write
+    setattr(group, name, 5)
+    with pytest.raises(ValueError, match=name):
+        protowire.encode_request([group])
 
 
 def test_wrong_values_are_refused() -> None:

@@ -157,7 +157,7 @@ class Admission:
             request = self._decode_step(message, region.start_key, region.end_key, peer.applied.max_ts, reply, stream)
             request.guard = guard
             return request
-        seen_ts = message.read_ts  # In a write, this field carries the newest timestamp that the client has seen.
+        seen_ts = message.seen_ts
         write_count = check_writes(commands, region.start_key, region.end_key)
         return WriteRequest(
             message.request_id,
@@ -189,7 +189,7 @@ class Admission:
         largest_ts = check_step(step)
         self._timestamps.check_read(largest_ts, reached_ts)
         self.lock_clients.note(step, stream)
-        seen_ts = message.read_ts
+        seen_ts = message.seen_ts
         member_count = len(step.members) if isinstance(step, StepGroup) else 0  # Only a StepGroup has members.
         return StepRequest(
             message.request_id,
@@ -398,7 +398,7 @@ class Admission:
     ) -> StepRequest:
         newest_ts = self._timestamps.newest
         # As in `_admit_write`, the client's timestamp is left out if the store cannot verify it.
-        seen_ts = message.read_ts if message.ts_reached or message.read_ts <= newest_ts else 0
+        seen_ts = message.seen_ts if message.ts_reached or message.seen_ts <= newest_ts else 0
         self._timestamps.check_read(seen_ts, newest_ts)
         request = self._decode_step(message, b"", b"", newest_ts, reply, stream)
         if not isinstance(request.step, StepGroup) or len(request.step.members) != len(regions):

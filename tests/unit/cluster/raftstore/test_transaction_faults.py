@@ -34,7 +34,7 @@ OPENING = 100
 CALLERS = 6
 
 Call = Generator[tuple[bool, bytes, int], Any]
-"""A generator that yields (write, commands, read_ts) and is sent the results."""
+"""A generator that yields (write, commands, timestamp) and is sent the results."""
 
 
 @pytest.fixture(autouse=True)
@@ -154,11 +154,10 @@ class Caller:
         leaders = [s for s in self.bank.sim.stores.values() if s.alive and s.hosts() and s.peer().is_leader]
         if leaders:
             leader = self.bank.rng.choice(leaders)
-            write, commands, read_ts = self.wanted
+            write, commands, timestamp = self.wanted
+            dated = {"seen_ts" if write else "read_ts": timestamp}
             self.at = leader, leader.host
-            self.answer = self.bank.sim.submit(
-                leader, write=write, commands=commands, read_ts=read_ts, deadline_ms=1000
-            )
+            self.answer = self.bank.sim.submit(leader, write=write, commands=commands, deadline_ms=1000, **dated)
 
 
 def run(directory: Path, seed: int, turns: int = 500) -> Bank:
