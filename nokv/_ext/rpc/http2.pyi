@@ -1,6 +1,7 @@
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sized
-from typing import Any, final
+from typing import Any, Self, final
 
 from nokv.rpc.http2.core import Handler, Headers
 
@@ -51,24 +52,32 @@ class Core:
     def lost(self, why: str) -> None: ...
     def receive(self, data: bytes) -> None: ...
 
-class ConnectionBase:
+@final
+class Pump:
+    transport: asyncio.Transport | None
+    divert: Callable[[bytes], None] | None
+    check_timer: asyncio.TimerHandle | None
     full: bool
-    _transport: asyncio.Transport | None
-    _otherwise: Callable[[Any], asyncio.Protocol] | None
-    _checking: asyncio.TimerHandle | None
-    _receiving: bool
-    _silent_checks: int
-    _pinged_at_s: float
+    silent_checks: int
+    pinged_at_s: float
+    def __new__(cls, core: Core, hooks: Any) -> Self: ...
     @property
-    def core(self) -> Core: ...
-    def __init__(self, core: Core) -> None: ...
+    def receiving(self) -> bool: ...
     def data_received(self, data: bytes) -> None: ...
     def flush(self) -> None: ...
+    def release(self) -> None: ...
 
-class RequestTaker:
-    _core: Core
-    _stream: Stream
-    _take: Callable[[Any], bool] | None
-    _deserialize: Callable[[bytes], Any]
-    _waiter: asyncio.Future[None] | None
-    def on_message(self, message: bytes) -> None: ...
+@final
+class RequestQueue:
+    waiter: asyncio.Future[None] | None
+    def __new__(cls, core: Core, stream: Stream) -> Self: ...
+    @property
+    def messages(self) -> deque[bytes]: ...
+    def bypass(
+        self,
+        take: Callable[[Any], bool] | None,
+        deserialize: Callable[[bytes], Any] | None,
+        on_error: Callable[[Exception], None] | None,
+    ) -> None: ...
+    def add(self, message: bytes) -> None: ...
+    def wake(self) -> None: ...

@@ -2,8 +2,8 @@
 
 It implements framing, flow control in both directions, and the limits that protect this side
 (docs/internals/formats/http2.md). The owner passes incoming bytes to `receive` and gets outgoing bytes from `take`.
-Events are reported through the `Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. The two classes at
-the end are the parts of its asyncio owners that every message passes through.
+Events are reported through the `Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. `Pump` and
+`RequestQueue` connect it with asyncio. They are compiled because every message passes through them.
 
 The design is that of hyper-h2 and nghttp2, without their priorities and pushes: frames are parsed as they arrive, and
 output collects in one buffer. The peer is not trusted, so everything that it can make this side keep or do has a limit.
@@ -812,77 +812,108 @@ cdef class Core:
         return 0
 
 
-# -- base classes of the core's owners ----------------------------------------------------------------------------------
-cdef class ConnectionBase:
-    """Moves bytes between `core` and an asyncio transport. Its subclass `Connection` handles the rare cases."""
+# -- between the core and asyncio ---------------------------------------------------------------------------------------
+@cython.final
+cdef class Pump:
+    """Moves bytes between a core and an asyncio transport.
 
-    cdef readonly Core core
-    cdef public object _transport  # None while there is no connection
-    cdef public object _otherwise  # if not None, the first bytes must still show whether the peer speaks HTTP/2
-    cdef public object _checking  # the timer of the next keepalive check, or None
+    It leaves the rare cases to `hooks`, which are the `PumpHooks` of nokv/rpc/http2/connection.py.
+    """
+
+    cdef Core core
+    cdef object hooks
+    cdef public object transport  # None while there is no connection
+    cdef public object divert  # if not None, it gets the input instead of the core, and the core's output waits
+    cdef public object check_timer  # the timer of the next keepalive check, or None
     cdef public bint full  # the transport has asked us to stop writing
-    cdef public bint _receiving  # `core` is processing input, so output waits
-    cdef public int64_t _silent_checks  # keepalive checks since the peer last sent anything
-    cdef public double _pinged_at_s  # when the unanswered ping was sent, or 0
+    cdef readonly bint receiving  # the core is processing input, so output waits
+    cdef public int64_t silent_checks  # keepalive checks since the peer last sent anything
+    cdef public double pinged_at_s  # when the unanswered ping was sent, or 0
 
-    def __init__(self, Core core not None):
+    def __cinit__(self, Core core not None, hooks):
         self.core = core
+        self.hooks = hooks
 
     def data_received(self, data):
         cdef Core core = <Core?>self.core
-        if self._otherwise is not None:
-            self._detect_protocol(data, self._otherwise)
+        hooks = self.hooks  # The core's handlers may cause a `release`.
+        if hooks is None:
+            return
+        if self.divert is not None:
+            self.divert(data)
             return
         if core.near_flood_limit:
-            self._forget_old_flood()
-        self._receiving = True
-        self._silent_checks = 0
+            hooks.near_flood_limit()
+        self.receiving = True
+        self.silent_checks = 0
         try:
             core.receive(data)
         finally:
-            self._receiving = False
-        self._flush()
-        if core.changed or (self._pinged_at_s and not core.pinging):
-            self._report_control_frames()
+            self.receiving = False
+        self.flush()
+        if core.changed or (self.pinged_at_s and not core.pinging):
+            hooks.control_frames()
 
-    def flush(self):
+    cpdef flush(self):
         """Write the pending output. Output that is produced while input is processed is written together afterwards."""
-        self._flush()
-
-    cdef int _flush(self) except -1:
         cdef Core core = <Core?>self.core
-        transport = self._transport
-        if self._receiving or transport is None or self._otherwise is not None:
-            return 0
+        transport = self.transport
+        hooks = self.hooks
+        if self.receiving or transport is None or self.divert is not None:
+            return
         if core._out.size:
             out = _drain(&core._out)
-            if self.full and self._overflows(len(out)):
-                return 0
+            if self.full and hooks.overflows(len(out)):
+                return
             transport.write(out)
-            if self._checking is None or core.throttled:
-                self._schedule_after_write()
+            if self.check_timer is None or core.throttled:
+                hooks.written()
         if core.broken:
             transport.close()
-        return 0
+
+    def release(self):
+        """Drop the callbacks after the last input, so that their owner is freed without the garbage collector."""
+        self.hooks = self.divert = None
 
 
-cdef class RequestTaker:
-    """The base class of `TaskCall`. While the service waits for a request, it passes a message straight to `_take`."""
+@cython.final
+cdef class RequestQueue:
+    """The requests of a stream that its service has not read yet."""
 
-    cdef public Core _core
-    cdef public Stream _stream
-    cdef public object _take  # handles a request at once and returns True, or declines it; may be None
-    cdef public object _deserialize  # turns a message into a request
-    cdef public object _waiter  # the future on which the service waits for its next request, or None
+    cdef Core core
+    cdef Stream stream
+    cdef readonly object messages
+    cdef public object waiter  # the future on which the service waits for its next request, or None
+    cdef object take, deserialize, on_error
 
-    def on_message(self, message):
-        if self._take is not None and self._waiter is not None and not self._waiter.done():
+    def __cinit__(self, Core core not None, Stream stream not None):
+        self.core = core
+        self.stream = stream
+        self.messages = deque()
+
+    def bypass(self, take, deserialize, on_error):
+        """While the service waits, offer each request to `take`, which returns True if it has handled it.
+
+        `on_error` gets the exceptions of the other two functions. If `take` is None, all requests are queued again.
+        """
+        self.take = take
+        self.deserialize = deserialize
+        self.on_error = on_error
+
+    def add(self, message):
+        if self.take is not None and self.waiter is not None and not self.waiter.done():
+            on_error = self.on_error
             try:
-                taken = self._take(self._deserialize(message))
+                taken = self.take(self.deserialize(message))
             except Exception as error:
-                self._take_failed(error)
+                on_error(error)
                 return
             if taken:
-                (<Core?>self._core)._consumed(<Stream?>self._stream, len(message))
+                (<Core?>self.core)._consumed(<Stream?>self.stream, len(message))
                 return
-        self._queue_request(message)
+        self.messages.append(message)
+        self.wake()
+
+    cpdef wake(self):
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(None)

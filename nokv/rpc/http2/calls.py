@@ -11,13 +11,12 @@ exception in a service is logged, and the client gets the status UNKNOWN.
 import asyncio
 import contextlib
 import logging
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, NoReturn, Protocol
 
-from nokv._ext.rpc.http2 import RequestTaker
+from nokv._ext.rpc.http2 import RequestQueue
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Headers, Stream, encode_headers
 from nokv.rpc.http2.metadata import Metadata, list_bytes, status_headers, to_headers
@@ -252,7 +251,7 @@ class _Requests:
             raise _Abort(StatusCode.INTERNAL, f"the request cannot be read: {error}", ()) from None
 
 
-class TaskCall(RequestTaker, Call):
+class TaskCall(Call):
     """A call that is served by its own task. It is also the context object that the service receives."""
 
     user_agent = ""
@@ -260,7 +259,8 @@ class TaskCall(RequestTaker, Call):
     def __init__(self, server: CallOwner, conn: Connection, stream: Stream, metadata: Metadata) -> None:
         super().__init__(server, conn, stream, metadata)
         self._core = conn.core
-        self._requests: deque[bytes] = deque()
+        self._requests = RequestQueue(conn.core, stream)
+        self.on_message = self._requests.add  # type: ignore[method-assign]  # so a message runs no Python code here
         self._requests_ended = False  # True once the client has ended its side
         self._drained: asyncio.Future[None] | None = None
         self._trailers: Metadata = ()
@@ -292,6 +292,7 @@ class TaskCall(RequestTaker, Call):
         except Exception as error:
             logger.exception("%s failed", path)
             code, details = StatusCode.UNKNOWN, f"{type(error).__name__}: {error}"
+        self._requests.bypass(None, None, None)  # Its reference to this call would form a cycle.
         self._finish(code, details, trailers)
         if not (method.request_streaming or method.response_streaming):
             request_ended(path, began_s)
@@ -321,12 +322,12 @@ class TaskCall(RequestTaker, Call):
 
     async def next_request(self) -> bytes | None:
         """Return the next request, or None after the last."""
-        while not self._requests:
+        while not self._requests.messages:
             if self._requests_ended:
                 return None
-            self._waiter = asyncio.get_running_loop().create_future()
-            await self._waiter
-        data = self._requests.popleft()
+            self._requests.waiter = asyncio.get_running_loop().create_future()
+            await self._requests.waiter
+        data = self._requests.messages.popleft()
         self._core.consumed(self._stream, len(data))
         self._conn.flush()
         return data
@@ -361,13 +362,9 @@ class TaskCall(RequestTaker, Call):
         logger.error("a request failed", exc_info=error)
         self.abandon(StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
 
-    def _queue_request(self, message: bytes) -> None:
-        self._requests.append(message)
-        self._wake()
-
     def on_end(self) -> None:
         self._requests_ended = True
-        self._wake()
+        self._requests.wake()
 
     def on_drained(self) -> None:
         if self._drained is not None and not self._drained.done():
@@ -380,10 +377,6 @@ class TaskCall(RequestTaker, Call):
         if self._task is not None:
             self._task.cancel()
 
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
-
     # -- the service's context -----------------------------------------------------------------------------------------
     async def write(self, message: Any) -> None:
         """Send a message, and wait until the connection can take more."""
@@ -395,7 +388,7 @@ class TaskCall(RequestTaker, Call):
         if not sent:
             self._drained = asyncio.get_running_loop().create_future()
             await self._drained
-        if self._conn.full:
+        if self._conn.pump.full:
             await self._conn.room()
 
     def write_now(self, message: Any, soon: bool = False) -> bool:
@@ -404,7 +397,7 @@ class TaskCall(RequestTaker, Call):
         With `soon`, the messages of one loop iteration share one write.
         """
         conn = self._conn
-        if self.over or conn.full or self._stream.pending:
+        if self.over or conn.pump.full or self._stream.pending:
             return False
         if not self._opened:
             self._open()
@@ -435,4 +428,4 @@ class TaskCall(RequestTaker, Call):
 
         If `take` returns False, the service receives that request as usual.
         """
-        self._take = take
+        self._requests.bypass(take, self._deserialize, self._take_failed)

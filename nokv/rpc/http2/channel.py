@@ -441,12 +441,18 @@ class _Call:
             self._drained = self._loop.create_future()
             await self._drained
             self._raise_if_failed()
-        if conn.full:
+        if conn.pump.full:
             await conn.room()
 
     def write_now(self, request: Any) -> bool:
         """Send a request if that needs no waiting, and otherwise return False without sending."""
-        if self._stream is None or self._conn is None or self._conn.full or self._stream.pending or self._over.done():
+        if (
+            self._stream is None
+            or self._conn is None
+            or self._conn.pump.full
+            or self._stream.pending
+            or self._over.done()
+        ):
             return False
         message = self._serialize(request)
         if self._replay is not None:

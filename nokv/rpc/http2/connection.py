@@ -1,8 +1,7 @@
 """Runs the HTTP/2 state machine of one connection on an asyncio socket.
 
 `Core` does no IO, so this class moves its bytes, passes back-pressure on, and notices a peer that has died without
-closing the connection. The path that every message takes is compiled, in the base class `ConnectionBase`, which also
-has the fields `core`, `full`, `_transport` and `_checking`. It calls the methods here for the rare cases.
+closing the connection. The path that every message takes is compiled, in the `Pump` that it owns.
 """
 
 import asyncio
@@ -11,9 +10,11 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, cast
 
-from nokv._ext.rpc.http2 import ConnectionBase
+from nokv._ext.rpc.http2 import Pump
 from nokv.env.clock import aligned_delay_s
 from nokv.rpc.http2.core import PREFACE, Core
 from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
@@ -36,7 +37,21 @@ _CLOSE_NOTICE = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 """A GOAWAY frame with the highest stream id, which refuses no call (RFC 9113, section 6.8)."""
 
 
-class Connection(ConnectionBase, asyncio.Protocol):
+@dataclass(slots=True)
+class PumpHooks:
+    """Everything that a `Pump` asks of its connection."""
+
+    near_flood_limit: Callable[[], None]
+    """Is called before input if the peer has sent many empty frames or resets."""
+    control_frames: Callable[[], None]
+    """Is called after input that had the answer to a ping, SETTINGS or a GOAWAY."""
+    overflows: Callable[[int], bool]
+    """Takes the size of output for a full socket, and returns True if it must be dropped."""
+    written: Callable[[], None]
+    """Is called after a write if no keepalive check is scheduled, or if the core holds more output back."""
+
+
+class Connection(asyncio.Protocol):
     """An HTTP/2 connection. `on_lost(conn)` is called once, when it has closed.
 
     If the peer does not start with the HTTP/2 preface, `otherwise(conn)` returns the protocol to use instead of `core`.
@@ -48,7 +63,14 @@ class Connection(ConnectionBase, asyncio.Protocol):
         on_lost: Callable[[Connection], None],
         otherwise: Callable[[Connection], asyncio.Protocol] | None = None,
     ) -> None:
-        super().__init__(core)
+        self.core = core
+        hooks = PumpHooks(
+            self._forget_old_flood, self._report_control_frames, self._overflows, self._schedule_after_write
+        )
+        self.pump = Pump(core, hooks)
+        # Every message passes through these two, so they are the pump's own methods.
+        self.data_received = self.pump.data_received  # type: ignore[method-assign]
+        self.flush = self.pump.flush
         self.other: asyncio.Protocol | None = None
         self.peer_certificate: dict[str, Any] = {}
         self.peer = ""
@@ -66,7 +88,8 @@ class Connection(ConnectionBase, asyncio.Protocol):
         self._overflow_bytes = 0
         self._lent = False  # see `lend_socket`
         self._room: asyncio.Future[None] | None = None  # set while the socket is full, and done when it has room
-        self._otherwise = otherwise  # None once the connection is known to be HTTP/2
+        if otherwise is not None:
+            self.pump.divert = partial(self._detect_protocol, otherwise=otherwise)
         self._partial_preface = b""
         self.flush_planned = self._burst_planned = False
         self._loop = asyncio.get_running_loop()
@@ -84,7 +107,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
     # -- asyncio callbacks ---------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Other event loops have their own transport classes.
-        self._transport = transport = cast(asyncio.Transport, transport)
+        self.pump.transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self.peer_certificate = transport.get_extra_info("peercert") or {}
         self.peer = _name(transport.get_extra_info("peername"))
@@ -100,10 +123,10 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def _report_control_frames(self) -> None:
         """Tell the owner about the answer to a ping, and about new SETTINGS or a GOAWAY."""
-        if self._pinged_at_s and not self.core.pinging:
+        if self.pump.pinged_at_s and not self.core.pinging:
             if self.on_round_trip is not None:
-                self.on_round_trip(time.perf_counter() - self._pinged_at_s)
-            self._pinged_at_s = 0.0
+                self.on_round_trip(time.perf_counter() - self.pump.pinged_at_s)
+            self.pump.pinged_at_s = 0.0
         if self.core.changed:
             self.core.changed = False
             if self.on_change is not None:
@@ -118,15 +141,16 @@ class Connection(ConnectionBase, asyncio.Protocol):
         elif len(data) < len(PREFACE):
             self._partial_preface = data
         else:
-            self._otherwise = None
+            self.pump.divert = None
             self.data_received(data)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
+        self.pump.transport = None
         if unread := self.take_unread(error):
             self.data_received(unread)
-        if self._checking is not None:
-            self._checking.cancel()
+        self.pump.release()
+        if self.pump.check_timer is not None:
+            self.pump.check_timer.cancel()
         why = "the other side closed the connection" if error is None else f"the connection broke: {error}"
         self.core.lost(f"{why} ({self.core.goaway_reason})" if self.core.goaway_reason else why)
         self.resume_writing()
@@ -152,12 +176,12 @@ class Connection(ConnectionBase, asyncio.Protocol):
         """Hold back the streams' data until `resume_writing`, because the socket is full."""
         if self._room is None:
             self._room = self._loop.create_future()
-            self.full = True
+            self.pump.full = True
             self.core.hold(True)
 
     def resume_writing(self) -> None:
         room, self._room = self._room, None
-        self.full = False
+        self.pump.full = False
         self._overflow_bytes = 0
         if room is not None and not room.done():
             room.set_result(None)
@@ -170,11 +194,11 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
         Silence is measured in checks instead of clock time, so that a pause of this process is not blamed on the peer.
         """
-        self._checking = None
+        self.pump.check_timer = None
         if self._lent:
             return
         ping_s = self.ping_s if self.core.streams else None  # Only a client with open calls pings.
-        self._silent_checks = 0 if ping_s is None else self._silent_checks + 1
+        self.pump.silent_checks = 0 if ping_s is None else self.pump.silent_checks + 1
 
         # 1. Ask the kernel whether the other machine is gone.
         if is_unreachable(self._socket):
@@ -184,14 +208,14 @@ class Connection(ConnectionBase, asyncio.Protocol):
         # 2. Ping a silent server. Without an answer, first retire the connection, and later give it up.
         if ping_s is not None:
             # The ping is due after `ping_s` of silence. This is the time since then, and negative before.
-            unanswered_s = (self._silent_checks - round(ping_s / CHECK_S)) * CHECK_S
+            unanswered_s = (self.pump.silent_checks - round(ping_s / CHECK_S)) * CHECK_S
             if unanswered_s >= GIVE_UP_S:
                 self._give_up("the server does not answer a ping")
                 return
             self._checks_since_ping += 1
             measures = self.on_round_trip is not None and self._checks_since_ping * CHECK_S >= ping_s
             if (unanswered_s == 0 or measures) and not self.core.pinging:
-                self._pinged_at_s = time.perf_counter()
+                self.pump.pinged_at_s = time.perf_counter()
                 self._checks_since_ping = 0
                 self.core.ping()
             elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
@@ -199,12 +223,12 @@ class Connection(ConnectionBase, asyncio.Protocol):
                 self.on_change(self)
 
         # 3. Check again while anything is outstanding.
-        if ping_s is not None or self.full or has_unacknowledged_data(self._socket):
+        if ping_s is not None or self.pump.full or has_unacknowledged_data(self._socket):
             self._check_later()
             self.flush()
 
     def _check_later(self) -> None:
-        self._checking = self._loop.call_later(aligned_delay_s(self._loop.time(), CHECK_S), self._check)
+        self.pump.check_timer = self._loop.call_later(aligned_delay_s(self._loop.time(), CHECK_S), self._check)
 
     def _give_up(self, why: str) -> None:
         self.core.lost(f"the connection broke: {why}")
@@ -213,7 +237,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
     # -- operations for calls ------------------------------------------------------------------------------------------
     @property
     def alive(self) -> bool:
-        return self._transport is not None and not self.core.closing
+        return self.pump.transport is not None and not self.core.closing
 
     async def room(self) -> None:
         """Wait until the socket can take more data."""
@@ -231,7 +255,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def _schedule_after_write(self) -> None:
         """Start the checks of the peer, and plan the next burst of a very large message."""
-        if self._checking is None:
+        if self.pump.check_timer is None:
             self._check_later()
         if self.core.throttled and not self._burst_planned:
             self._burst_planned = True
@@ -244,7 +268,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def flush_soon(self) -> None:
         """Schedule one `flush` for everything that is written in this loop iteration."""
-        if not self.flush_planned and not self._receiving:
+        if not self.flush_planned and not self.pump.receiving:
             self.flush_planned = True
             self._loop.call_soon(self._flush_as_planned)
 
@@ -254,14 +278,14 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         """Write raw bytes, on behalf of the `other` protocol."""
-        if self._transport is not None and data:
-            self._transport.write(data)
-            if self._checking is None:
-                self._checking = self._loop.call_later(CHECK_S, self._check)
+        if self.pump.transport is not None and data:
+            self.pump.transport.write(data)
+            if self.pump.check_timer is None:
+                self.pump.check_timer = self._loop.call_later(CHECK_S, self._check)
 
     def ports(self) -> tuple[int, int]:
         """Return the TCP ports of this end and of the peer if the socket can be lent, and otherwise (0, 0)."""
-        transport = self._transport
+        transport = self.pump.transport
         # Bytes without framing would break TLS, and any call but the one that borrows the socket.
         if transport is None or transport.get_extra_info("ssl_object") is not None or len(self.core.streams) != 1:
             return 0, 0
@@ -278,7 +302,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
         Both ends must agree on where these bytes begin and end. An exception aborts the connection, so that the rest of
         them is never taken for frames.
         """
-        transport = self._transport
+        transport = self.pump.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the connection was closed")
         transport.pause_reading()
@@ -296,31 +320,31 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def announce_close(self) -> None:
         """Ask the client to begin no more calls here. Those that it has already sent are still accepted."""
-        if self.alive and self._otherwise is None and not self._lent:
+        if self.alive and self.pump.divert is None and not self._lent:
             self.flush()
             self.write(_CLOSE_NOTICE)
 
     async def close(self) -> None:
         """Close the connection and wait until it is gone. Buffered data is sent if the peer accepts it promptly."""
-        if self._transport is not None:
+        if self.pump.transport is not None:
             # Release all output at once, because no later iteration will send the next burst.
             self.core.burst_bytes = 0
             self.core.resume_burst()
             self.resume_writing()
             self.flush()
-            self._transport.close()
+            self.pump.transport.close()
             timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.abort)
             await self.gone
             timer.cancel()
 
     def hang_up(self) -> None:
         """Start closing the connection, without waiting."""
-        if self._transport is not None:
-            self._transport.close()
+        if self.pump.transport is not None:
+            self.pump.transport.close()
 
     def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+        if self.pump.transport is not None:
+            self.pump.transport.abort()
 
 
 def _name(address: Any) -> str:
