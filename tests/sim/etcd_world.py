@@ -387,7 +387,7 @@ def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
         await workload.check()
         await holders.check()
         nodes = [server.node for one in world.members.values() for server in one.servers if hasattr(server, "node")]
-        return workload.seen + Counter(snapshots=sum(node.host.snapshots_installed for node in nodes))
+        return workload.seen + Counter(snapshots=sum(node.host.loop.snapshots_installed for node in nodes))
 
     try:
         size, log_bytes_max = rng.choice([1, 3, 3, 3, 5]), rng.choice([3000, 3000, 1 << 20])

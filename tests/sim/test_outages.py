@@ -591,7 +591,7 @@ def test_a_meta_root_catches_up_with_one_snapshot_beside_writes_and_is_not_ready
             await write()
             waited.add(late.server.waits_for())
         assert "it is catching up" in waited and not late.server.waits_for()
-        assert late.server._host.snapshots_installed == 1
+        assert late.server._host.loop.snapshots_installed == 1
 
     in_cluster(script)
 
@@ -626,7 +626,7 @@ def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_be
             await asyncio.gather(world.call(leader, "Put", key=b"k", value=bytes(1000)), asyncio.sleep(0.05))
             node = late.server.node
             assert late.server.waits_for() or node.raft.id in node.machine.applied.membership.voters
-        assert world.is_whole() and late.server.node.host.snapshots_installed == 1
+        assert world.is_whole() and late.server.node.host.loop.snapshots_installed == 1
 
     in_etcd(script, log_bytes_max=10_000)
 

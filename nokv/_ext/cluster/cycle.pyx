@@ -1,26 +1,14 @@
 """The Ready cycle of a Raft host: the loops that step, save, send and apply for all groups that have work.
 
-nokv/cluster/multiraft/host.py describes the order of a cycle, and derives the host from `ReadyLoop`. Raft itself stays in
-Python, and is called here once per group and stage. Everything that is rare is left to methods of the derived class:
-
-    _on_unrouted(from_node, group_id, message)   a message for no running group; returns the group if it was started
-    _before_step(group, message)                 a message for a quiet group
-    _serve_urgent(), through _guarded(act)       heartbeats and reads must not wait for the next cycle
-    _step_failed(group, error)                   Raft has raised an exception
-    _follow_activity(group)                      the group may have gone quiet or woken up
-    _leader_changed(group, soft_state)           a Ready has a new leader or role
-    _install(group, ready)                       a Ready has a snapshot; returns True if it is installed
-    _send_snapshot(group, message)
-    _start_fast_ticks()                          the first thrifty leader has become busy
-    _add_questions(early)                        leadership checks are waiting to be sent
-    _save(items, sync)                           writes the log, may call `_apply_early`, and then calls `_finish`
-    _fail(error)
+nokv/cluster/multiraft/host.py describes the order of a cycle. Its host owns a `ReadyLoop`, and adds the timers and the
+requests. Raft itself stays in Python, and is called here once per group and stage. The loop knows nothing of the host
+but the `CycleHooks` that it is given (nokv/cluster/multiraft/ports.py).
 
 A group with work is *dirty*. One cycle is in flight at a time, and takes all dirty groups through three stages:
 
     run_cycle    collect each group's Ready, and send the messages that need not wait for the sync
-    _persist     write all Readies to the log with at most one sync
-    _finish      send the other messages, apply the committed entries, and advance the nodes
+    persist      write all Readies to the log with at most one sync
+    finish       send the other messages, apply the committed entries, and advance the nodes
 
 Groups that become dirty meanwhile wait for the next cycle. A callback may remove a group at any stage, so each stage
 checks `removed` again.
@@ -32,10 +20,15 @@ ticks*, much shorter than Raft's own, by which it notices a pause in its proposa
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
-from nokv.cluster.raft.errors import ProposalDropped
-from nokv.cluster.raft.types import Activity, MessageType
+from nokv._ext.cluster.checks import LeaderChecks
+from nokv.cluster.raft.errors import LogLost, ProposalDropped, StepRejected
+from nokv.cluster.raft.types import Activity, Message, MessageType
+from nokv.errors import InvariantError, UsageError
+
+PROCESS_GROUP_ID = 0    # The group id of messages between processes. No Raft group may use it.
 
 cdef object APP = MessageType.APP
+cdef object HEARTBEAT = MessageType.HEARTBEAT
 cdef object SNAP = MessageType.SNAP
 cdef object READ_INDEX = MessageType.READ_INDEX
 cdef object AWAKE = Activity.AWAKE
@@ -91,48 +84,83 @@ cdef inline int enqueue(dict queues, process, item) except -1:
     return 0
 
 
-cdef class ReadyLoop:
-    """The base class of `MultiRaftHost`. `checks` is its `LeaderChecks`, and `observe_commit` takes seconds."""
+cpdef tuple between_processes(node_id, content):
+    """Wrap a store heartbeat, a renewal or a leadership check."""
+    return PROCESS_GROUP_ID, Message(HEARTBEAT, node_id, context=content)
 
-    cdef public object raftlog, failure, _network, _scheduler, _lease_clock
-    cdef readonly dict _groups
-    # These two dicts are ordered sets of groups. Their values are None.
-    cdef readonly dict _busy        # thrifty leaders that have appended entries since their last pause
-    cdef readonly dict _fast_ticking    # thrifty leaders that have appended since the last fast tick, or still wait for a commit
-    cdef public bint _fast_tick_is_scheduled
-    cdef readonly list _dirty
-    cdef public bint _appended      # True if a thrifty leader has appended entries since the last fast tick
-    cdef public bint _stopped
-    cdef public set _urgent         # the groups for the next `_serve_urgent`
-    cdef public uint64_t cycles, readies, messages_received, messages_rejected, messages_unroutable
-    cdef public uint64_t proposals_dropped, snapshots_installed
+
+@cython.final
+cdef class ReadyLoop:
+    """The groups of one host, and their cycles. `observe_commit` takes seconds."""
+
+    cdef readonly dict groups       # by id; the host adds and removes them
+    cdef readonly list dirty        # the groups of the next cycle
+    cdef readonly object checks     # the `LeaderChecks`, whose questions leave with the next cycle
+    cdef readonly object hooks
+    cdef readonly object failure    # the error that has stopped the loop, or None
+    cdef public bint stopped
+
+    # The state of the fast ticks. The two dicts are ordered sets of groups, whose values are None.
+    cdef readonly dict busy         # thrifty leaders that have appended entries since their last pause
+    cdef readonly dict fast_ticking     # thrifty leaders that have appended since the last fast tick, or still wait for a commit
+    cdef public bint fast_tick_is_scheduled
+    cdef public bint appended       # True if a thrifty leader has appended entries since the last fast tick
     cdef readonly double usual_commit_s     # a moving average of the time from a proposal to its commit
-    cdef object node_of, checks, observe_commit
+
+    cdef readonly uint64_t cycles, readies, messages_received, messages_unroutable, proposals_dropped
+    cdef readonly uint64_t snapshots_installed, snapshots_sent, snapshots_failed
+    cdef public uint64_t messages_rejected
+
+    cdef object raftlog, network, scheduler, node_of, lease_clock, observe_commit
+    cdef set urgent                 # the ids of the groups for the next `serve_urgent`
     cdef list batch                 # (group, Ready) of the cycle in flight
     cdef dict late_messages         # process -> the messages that wait for this cycle's sync
-    cdef readonly list _early       # (group, committed entries) of the leaders that may apply before this cycle's sync
+    cdef list early                 # (group, committed entries) of the leaders that may apply before this cycle's sync
     cdef bint in_flight             # True from the start of a cycle until `end_cycle`
     cdef bint scheduled             # True while a call of `run_cycle` waits in the scheduler
     cdef bint caller_runs_cycle     # True while the caller runs the next cycle itself
 
-    def __cinit__(self):
-        self._groups = {}
-        self._busy = {}
-        self._fast_ticking = {}
-        self._dirty = []
-        self._urgent = set()
+    def __cinit__(self, raftlog, network, scheduler, node_of, lease_clock, observe_commit, hooks):
+        self.raftlog = raftlog
+        self.network = network
+        self.scheduler = scheduler
+        self.node_of = node_of
+        self.lease_clock = lease_clock
+        self.observe_commit = observe_commit
+        self.hooks = hooks
+        self.checks = LeaderChecks(self.process_of)
+        self.groups = {}
+        self.busy = {}
+        self.fast_ticking = {}
+        self.dirty = []
+        self.urgent = set()
         self.batch = []
         self.late_messages = {}
-        self._early = []
+        self.early = []
 
-    def __init__(self, raftlog, network, scheduler, node_of, lease_clock, checks, observe_commit):
-        self.raftlog = raftlog
-        self._network = network
-        self._scheduler = scheduler
-        self._lease_clock = lease_clock
-        self.node_of = node_of
-        self.checks = checks
-        self.observe_commit = observe_commit
+    cpdef Group find(self, group_id):
+        """Return a running group. Raises UsageError if there is none, and InvariantError after a failure."""
+        if self.failure is not None:
+            raise InvariantError(f"the raft host stopped: {self.failure}")
+        cdef Group group = self.groups.get(group_id)
+        if group is None:
+            raise UsageError(f"raft group {group_id} does not run here")
+        return group
+
+    # -- failure ------------------------------------------------------------------------------------------------------
+    def guarded(self, act):
+        """Run `act` unless the loop has stopped. An exception is fatal, because the state may be half changed."""
+        try:
+            if not self.stopped:
+                act()
+        except BaseException as error:
+            self.fail(error)
+
+    cpdef fail(self, error):
+        """Stop permanently, so that nothing more is saved, sent or applied."""
+        self.failure = error
+        self.stopped = True
+        self.hooks.failed(error)
 
     # -- work arrives -------------------------------------------------------------------------------------------------
     def propose(self, group_id, data):
@@ -141,21 +169,19 @@ cdef class ReadyLoop:
         It reaches `apply` if it commits, and `on_dropped` if no log accepted it. After a leader change it may reach
         neither, so callers must match results by their content.
         """
-        cdef Group group = self._groups.get(group_id)
-        if group is None or self.failure is not None:
-            group = self._find(group_id)  # This raises the error for a missing group or a failed host.
+        cdef Group group = self.find(group_id)
         group.proposals.append(data)
         self.mark(group)
 
-    def _receive(self, from_node, list messages not None):
+    def receive(self, from_node, list messages not None):
         """Step each group with its messages from the process `from_node`."""
         cdef Group group
-        now_ns = self._lease_clock()
+        now_ns = self.lease_clock()
         self.messages_received += len(messages)
         for group_id, message in messages:
-            group = self._groups.get(group_id)
+            group = self.groups.get(group_id)
             if group is None:
-                group = self._on_unrouted(from_node, group_id, message)
+                group = self.hooks.unrouted(from_node, group_id, message)
                 if group is None:
                     continue
             if message.to != group.state.id:
@@ -165,26 +191,31 @@ cdef class ReadyLoop:
             if message.type is not READ_INDEX or not group.callbacks.defers_read_index(message):
                 self.deliver(group, message, now_ns)
 
-    def _step(self, Group group not None, message):
-        self.deliver(group, message, self._lease_clock())
+    def step(self, Group group not None, message):
+        self.deliver(group, message, self.lease_clock())
 
     cdef int deliver(self, Group group, message, now_ns) except -1:
         try:
             if group.hibernating:
-                self._before_step(group, message)
+                self.hooks.before_quiet_step(group, message)
             group.node.step(message, now_ns)
+        except (StepRejected, ProposalDropped):
+            self.messages_rejected += 1
+        except LogLost as error:
+            self.hooks.log_lost(group, error)
+            return 0
         except BaseException as error:
-            if not self._step_failed(group, error):
-                return 0
+            self.fail(error)
+            return 0
         if group.hibernating:
             self.mark(group)
         else:
             self.mark_if_due(group)
         return 0
 
-    def _tick_groups(self, dict groups not None):
+    def tick_groups(self, dict groups not None):
         cdef Group group
-        now_ns = self._lease_clock()
+        now_ns = self.lease_clock()
         for group in groups.values():
             group.node.tick(now_ns)
             self.mark_if_due(group)
@@ -197,26 +228,22 @@ cdef class ReadyLoop:
                 self.mark(group)
         return 0
 
-    def _mark(self, Group group not None):
-        self.mark(group)
-
-    cdef int mark(self, Group group) except -1:
+    cpdef int mark(self, Group group) except -1:
         """List the group for the next cycle, and make sure that there will be one."""
+        if group is None:
+            raise TypeError("a group is needed")
         if group.hibernating:
-            self._follow_activity(group)
+            self.hooks.follow_activity(group)
         if not group.dirty:
             group.dirty = True
-            self._dirty.append(group)
+            self.dirty.append(group)
             self.schedule()
         return 0
 
-    def _schedule(self):
-        self.schedule()
-
-    cdef inline int schedule(self) except -1:
-        if not (self.scheduled or self.in_flight or self._stopped or self.caller_runs_cycle):
+    cpdef int schedule(self) except -1:
+        if not (self.scheduled or self.in_flight or self.stopped or self.caller_runs_cycle):
             self.scheduled = True
-            self._scheduler.call_soon(self.run_cycle)
+            self.scheduler.call_soon(self.run_cycle)
         return 0
 
     def run_with_cycle(self, act):
@@ -226,7 +253,7 @@ cdef class ReadyLoop:
             act()
         finally:
             self.caller_runs_cycle = False
-        if not (self.scheduled or self.in_flight or self._stopped) and (self._dirty or self.checks.has_questions):
+        if not (self.scheduled or self.in_flight or self.stopped) and (self.dirty or self.checks.has_questions):
             self.run_cycle()
 
     # -- before the sync ----------------------------------------------------------------------------------------------
@@ -235,40 +262,40 @@ cdef class ReadyLoop:
         cdef Group group
         cdef dict early_messages = {}
         cdef bint sends_queued = False
-        if self._urgent:  # Serve heartbeats and reads first, or they would wait for this cycle's sync.
-            self._guarded(self._serve_urgent)
+        if self.urgent:  # Serve heartbeats and reads first, or they would wait for this cycle's sync.
+            self.guarded(self.serve_urgent)
         self.scheduled = False
-        if self.in_flight or self._stopped or self.failure is not None:
+        if self.in_flight or self.stopped or self.failure is not None:
             return
         self.cycles += 1
-        cdef list dirty = self._dirty
-        self._dirty = []
+        cdef list dirty = self.dirty
+        self.dirty = []
         self.in_flight = True
         try:
             if self.checks.has_questions:
-                self._add_questions(early_messages)
+                self.add_questions(early_messages)
             for group in dirty:
                 group.dirty = False
                 if group.removed:
                     continue
                 ready = self.take_ready(group)
                 if group.activity_changed():
-                    self._follow_activity(group)
+                    self.hooks.follow_activity(group)
                 if ready is not None:
                     self.batch.append((group, ready))
                     self.sort_messages(group, ready, early_messages)
         except BaseException as error:
-            self._fail(error)
+            self.fail(error)
             return
         for process, messages in early_messages.items():
-            if not self._network.send(process, messages):
+            if not self.network.send(process, messages):
                 sends_queued = True
         if not self.batch:
             self.end_cycle()
         elif sends_queued:  # Let the event loop send the queued messages before the sync blocks the thread.
-            self._scheduler.call_soon(self._persist)
+            self.scheduler.call_soon(self.persist)
         else:
-            self._persist()
+            self.persist()
 
     cdef object take_ready(self, Group group):
         """Return the group's Ready for this cycle, or None if it has none or is waiting for a snapshot."""
@@ -302,23 +329,33 @@ cdef class ReadyLoop:
         # thrifty.
         ready = group.node.ready()
         if ready.soft_state is not None:
-            self._leader_changed(group, ready.soft_state)
+            self.hooks.leader_changed(group, ready.soft_state)
             if group.removed:
                 return None
         entries = ready.entries
         if group.leads and entries:
             if not group.timed:
                 group.timed = entries[len(entries) - 1].index
-                group.timed_from_ns = self._lease_clock()
+                group.timed_from_ns = self.lease_clock()
             if group.thrifty:
-                if not self._fast_tick_is_scheduled:
-                    self._start_fast_ticks()
-                self._busy[group] = None
-                self._fast_ticking[group] = None
-                self._appended = True
-        if ready.snapshot is not None and not self._install(group, ready):
+                if not self.fast_tick_is_scheduled:
+                    self.hooks.start_fast_ticks()
+                self.busy[group] = None
+                self.fast_ticking[group] = None
+                self.appended = True
+        if ready.snapshot is not None and not self.install(group, ready):
             return None
         return ready
+
+    cdef bint install(self, Group group, ready) except -1:
+        """Let the owner install the snapshot of `ready`. If it has not finished, hold the Ready and return False."""
+        group.held = ready
+        group.installed = False
+        if not group.callbacks.on_snapshot(ready.snapshot):
+            return False
+        group.held = None
+        self.snapshots_installed += 1
+        return True
 
     cdef int sort_messages(self, Group group, ready, dict early_messages) except -1:
         """Add the messages that need not wait for this cycle's sync to `early_messages`, and the rest to `late_messages`."""
@@ -339,9 +376,9 @@ cdef class ReadyLoop:
         for message in messages:
             kind = message.type
             if kind is SNAP:
-                self._send_snapshot(group, message)
+                self.send_snapshot(group, message)
                 continue
-            process = self.process_of(group, message.to)
+            process = self.route(group, message.to)
             if process is None:
                 self.messages_unroutable += 1
             elif nothing_to_save or (may_send_appends and kind is APP):
@@ -350,11 +387,33 @@ cdef class ReadyLoop:
                 enqueue(self.late_messages, process, (group.group_id, message))
         return 0
 
-    def _process_of(self, group_id, peer_id):
-        cdef Group group = self._groups.get(group_id)
-        return self.node_of(group_id, peer_id) if group is None else self.process_of(group, peer_id)
+    def send_snapshot(self, Group group not None, message):
+        """Start the transfer of a snapshot. Raft is told the outcome even of a failure, or it would wait forever."""
+        peer_id = message.to
+        process = self.process_of(group.group_id, peer_id)
 
-    cdef object process_of(self, Group group, peer_id):
+        def done(accepted):
+            if accepted:
+                self.snapshots_sent += 1
+            else:
+                self.snapshots_failed += 1
+            if not (group.removed or self.stopped):
+                group.node.report_snapshot(peer_id, accepted)
+                self.mark(group)
+
+        if process is None:
+            self.messages_unroutable += 1
+            self.scheduler.call_soon(done, False)
+            return
+        payload = group.callbacks.snapshot_payload(message)
+        self.network.send_snapshot(process, group.group_id, message, payload, done)
+
+    def process_of(self, group_id, peer_id):
+        """Return the process that hosts a member of a group, or None if it is unknown."""
+        cdef Group group = self.groups.get(group_id)
+        return self.node_of(group_id, peer_id) if group is None else self.route(group, peer_id)
+
+    cdef object route(self, Group group, peer_id):
         process = group.processes.get(peer_id)
         if process is None:
             process = self.node_of(group.group_id, peer_id)
@@ -363,12 +422,12 @@ cdef class ReadyLoop:
             group.processes[peer_id] = process
         return process
 
-    def _persist(self):
+    def persist(self):
         """Write the state of all groups in this cycle with one save and at most one sync."""
         cdef Group group
         cdef list items = [], early_commits = [], entries, committed
         cdef bint sync = False, has_snapshot = False
-        if self._stopped:
+        if self.stopped:
             return
         for group, ready in self.batch:
             if group.removed:
@@ -387,17 +446,17 @@ cdef class ReadyLoop:
                 # Committed entries that precede this Ready's new ones were synced by an earlier cycle.
                 if committed and not (entries and committed[len(committed) - 1].index >= entries[0].index):
                     early_commits.append((group, committed))
-        self._early = early_commits if sync and not has_snapshot else []
+        self.early = early_commits if sync and not has_snapshot else []
         if items:
-            self._save(items, sync)
+            self.hooks.save(items, sync)
         else:
-            self._finish()
+            self.finish()
 
-    def _apply_early(self):
+    def apply_early(self):
         """Let leaders apply the entries that are durable already, so that their callers need not wait for this sync."""
         cdef Group group
-        cdef list committed, early_commits = self._early
-        self._early = []
+        cdef list committed, early_commits = self.early
+        self.early = []
         for group, committed in early_commits:
             if not group.removed and group.callbacks.apply_early(committed):
                 group.applied_early = True
@@ -407,14 +466,14 @@ cdef class ReadyLoop:
         """Record the time of the commit if the timed entry is among the `committed` ones."""
         cdef double took_s
         if group.timed and <uint64_t>committed[len(committed) - 1].index >= group.timed:
-            took_s = (<int64_t>self._lease_clock() - group.timed_from_ns) / 1e9
+            took_s = (<int64_t>self.lease_clock() - group.timed_from_ns) / 1e9
             self.observe_commit(took_s)
             self.usual_commit_s += (took_s - self.usual_commit_s) / COMMITS_AVERAGED
             group.timed = 0
         return 0
 
     # -- after the sync -----------------------------------------------------------------------------------------------
-    def _finish(self):
+    cpdef finish(self):
         """Finish a cycle that is now durable: send the remaining messages, apply entries and advance the nodes."""
         cdef Group group
         cdef list committed, batch = self.batch
@@ -422,7 +481,7 @@ cdef class ReadyLoop:
         self.batch = []
         self.late_messages = {}
         for process, messages in late_messages.items():
-            self._network.send(process, messages)
+            self.network.send(process, messages)
         self.readies += len(batch)
         try:
             for group, ready in batch:
@@ -438,7 +497,7 @@ cdef class ReadyLoop:
                         continue
                 group.node.advance(ready)
                 if group.activity_changed():
-                    self._follow_activity(group)
+                    self.hooks.follow_activity(group)
                 if ready.read_states:
                     group.callbacks.on_read_states(ready.read_states)
 
@@ -448,12 +507,58 @@ cdef class ReadyLoop:
                     if group.has_ready or group.proposals:
                         self.mark(group)
         except BaseException as error:
-            self._fail(error)
+            self.fail(error)
             return
         self.end_cycle()
 
     cdef int end_cycle(self) except -1:
         self.in_flight = False
-        if self._dirty or self.checks.has_questions:
+        if self.dirty or self.checks.has_questions:
             self.schedule()
+        return 0
+
+    # -- messages that bypass the cycles ------------------------------------------------------------------------------
+    def send_checks(self):
+        """Send the waiting leadership checks now, without a cycle."""
+        if self.checks.has_questions and not self.stopped:
+            self.send_with_questions({})
+
+    def hurry(self, group_ids):
+        """Serve the heartbeats and reads of these groups at the end of this iteration, even if a cycle is open."""
+        cdef bint was_scheduled = bool(self.urgent)
+        self.urgent.update(group_ids)
+        if self.urgent and not was_scheduled:
+            self.scheduler.call_soon(self.guarded, self.serve_urgent)
+
+    def serve_urgent(self):
+        """Send the heartbeats and answer the reads of the groups that were passed to `hurry`."""
+        cdef Group group
+        cdef dict outgoing = {}
+        cdef set group_ids = self.urgent
+        self.urgent = set()
+        for group_id in group_ids:
+            group = self.groups.get(group_id)
+            if group is None or group.held is not None:
+                continue
+            messages, read_states = group.node.take_urgent()
+            for message in messages:
+                process = self.route(group, message.to)
+                if process is None:
+                    self.messages_unroutable += 1
+                else:
+                    enqueue(outgoing, process, (group_id, message))
+            if read_states:
+                group.callbacks.on_read_states(read_states)
+        self.send_with_questions(outgoing)
+
+    cdef int send_with_questions(self, dict outgoing) except -1:
+        self.add_questions(outgoing)
+        for process, messages in outgoing.items():
+            self.network.send(process, messages)
+        return 0
+
+    cdef int add_questions(self, dict outgoing) except -1:
+        """Add the waiting leadership checks to the messages for each process."""
+        for process, question in self.checks.take_questions():
+            enqueue(outgoing, process, between_processes(process, question))
         return 0

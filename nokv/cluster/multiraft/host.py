@@ -38,7 +38,7 @@ Waking up costs an idle process more than its ticks do. A host that only has hea
 timer passes over the ticks between two heartbeats, and it counts them afterwards (`_count_skipped`).
 
 Everything runs on the scheduler's thread, except the syncs of a slow disk (`syncs.py`). The cycle stays open during
-such a sync. Heartbeats and reads depend on nothing that it writes, so they then bypass the cycles (`_serve_urgent`).
+such a sync. Heartbeats and reads depend on nothing that it writes, so they then bypass the cycles (`ReadyLoop.hurry`).
 
 If saving or applying fails, the host stops permanently and calls `on_fatal`. The default prints the error and exits
 with status 70, before anything else can be written or acknowledged.
@@ -48,25 +48,25 @@ import errno
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from nokv._ext.cluster.checks import ANSWER, QUESTION, LeaderChecks, answer_check
-from nokv._ext.cluster.cycle import Group, ReadyLoop
+from nokv._ext.cluster.checks import ANSWER, QUESTION, answer_check
+from nokv._ext.cluster.cycle import PROCESS_GROUP_ID, Group, ReadyLoop, between_processes
 from nokv.cluster.multiraft.elections import ElectionPacer
 from nokv.cluster.multiraft.history import LeaderHistory
-from nokv.cluster.multiraft.liveness import PROCESS_GROUP_ID, StoreLiveness, decode_heartbeat
-from nokv.cluster.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
+from nokv.cluster.multiraft.liveness import StoreLiveness, decode_heartbeat
+from nokv.cluster.multiraft.ports import CycleHooks, GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.cluster.multiraft.raftlog import RaftLog, SaveItem
 from nokv.cluster.multiraft.renewals import RENEWAL, RENEWED, answer_renewal, renewals_of, take_renewed
 from nokv.cluster.multiraft.syncs import LogSyncs
 from nokv.cluster.multiraft.wire import GroupMessage
 from nokv.cluster.raft.confchange import ConfChange, ConfChangeV2
-from nokv.cluster.raft.errors import LogLost, ProposalDropped, StepRejected
+from nokv.cluster.raft.errors import LogLost
 from nokv.cluster.raft.quorum import VoteResult
 from nokv.cluster.raft.rawnode import URGENT_TYPES, RaftStatus, RawNode
-from nokv.cluster.raft.types import Activity, Message, MessageType, NodeRole, ReadState, Ready, SoftState
+from nokv.cluster.raft.types import Activity, Message, MessageType, NodeRole, ReadState, SoftState
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.rpc.latencies import COMMITS
 
@@ -77,7 +77,7 @@ FAST_TICK_S = 0.002
 """The default interval of `RawNode.fast_tick`, which tells a busy leader when its proposals have paused."""
 RENEWALS_PER_ELECTION_TIMEOUT = 5
 # A module global is faster to look up than an enum member.
-_APP, _HEARTBEAT, _AWAKE = MessageType.APP, MessageType.HEARTBEAT, Activity.AWAKE
+_APP, _AWAKE = MessageType.APP, Activity.AWAKE
 
 
 def exit_process(error: BaseException) -> None:
@@ -106,11 +106,6 @@ def fatal_error_text(error: BaseException) -> str:
     return f"{''.join(traceback.format_exception(error))}nokv: stopping, a Raft invariant or the log failed: {error}"
 
 
-def _between_processes(node_id: int, content: bytes) -> GroupMessage:
-    """Wrap a store heartbeat, a renewal or a leadership check."""
-    return PROCESS_GROUP_ID, Message(_HEARTBEAT, node_id, context=content)
-
-
 class SaveTracer(Protocol):
     """An observer that the host calls before and after each write of the Raft log."""
 
@@ -122,12 +117,8 @@ _Read = Callable[[bool], None]
 """A read that waits for a shared check. It is called once, with True if a quorum has confirmed the leader."""
 
 
-class MultiRaftHost(ReadyLoop):
-    """The compiled base class runs the cycles. This class has the timers, the requests and everything that is rare."""
-
-    raftlog: RaftLog
-    _network: Network
-    _scheduler: Scheduler
+class MultiRaftHost:
+    """Drives the Raft groups of a process. It has the timers and the requests, and its `loop` runs the cycles."""
 
     def __init__(
         self,
@@ -170,9 +161,29 @@ class MultiRaftHost(ReadyLoop):
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
-        self._checks = LeaderChecks(self._process_of)
         node_of = node_of if node_of is not None else lambda group_id, peer_id: peer_id
-        super().__init__(raftlog, network, scheduler, node_of, lease_clock, self._checks, COMMITS.observe)
+        hooks = CycleHooks(
+            save=self._save,
+            unrouted=self._on_unrouted,
+            before_quiet_step=self._before_step,
+            follow_activity=self._follow_activity,
+            leader_changed=self._leader_changed,
+            start_fast_ticks=self._start_fast_ticks,
+            log_lost=self._stop_lost_group,
+            failed=self._on_failure,
+        )
+        self.loop = ReadyLoop(raftlog, network, scheduler, node_of, lease_clock, COMMITS.observe, hooks)
+        # Every write calls these, so no method of the host stands between its owner and the loop.
+        self.propose = self.loop.propose
+        self.run_with_cycle = self.loop.run_with_cycle
+        self.send_checks = self.loop.send_checks
+
+        self.raftlog = raftlog
+        self._network = network
+        self._scheduler = scheduler
+        self._lease_clock = lease_clock
+        self._groups = self.loop.groups
+        self._checks = self.loop.checks
         self.tracers: Sequence[SaveTracer] = ()
         self.history = history if history is not None else LeaderHistory()
         self._tick_interval_s = tick_interval_s
@@ -200,38 +211,41 @@ class MultiRaftHost(ReadyLoop):
         self.store_heartbeats_sent = 0
         self.store_heartbeats_received = 0
         self.checked_reads = 0
-        self.snapshots_sent = 0
-        self.snapshots_failed = 0
         self.groups_silenced = 0
         self.leader_changes = 0
 
     # -- start and stop ------------------------------------------------------------------------------------------------
     def start(self) -> None:
         """Start the tick timer."""
-        if self._timer is None and not self._stopped:
+        if self._timer is None and not self.loop.stopped:
             self._timer = self._scheduler.call_later(self._tick_interval_s, self._on_timer)
 
     def stop(self) -> None:
         """Stop all ticks, cycles and callbacks. Unsaved work is lost, as in a crash."""
-        self._stopped = True
+        self.loop.stopped = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
+    @property
+    def failure(self) -> BaseException | None:
+        """The error that has stopped the host, or None."""
+        return self.loop.failure
+
     def _on_timer(self, skipped: int = 0, cycles_before: int = 0) -> None:
-        if self._stopped:
+        if self.loop.stopped:
             return
         # Missed ticks are not made up after a stall, because that would start needless elections. Nor are skipped ones
         # if a quiet group has woken up meanwhile, because its clock must not run fast.
-        if not self._rests_while_awake and (self._awake or self.cycles != cycles_before):
+        if not self._rests_while_awake and (self._awake or self.loop.cycles != cycles_before):
             skipped = 0
-        self._guarded(partial(self._tick_after, skipped))
-        if not self._stopped:
+        self.loop.guarded(partial(self._tick_after, skipped))
+        if not self.loop.stopped:
             # Store heartbeats leave at the multiples of their interval, so a rest of quiet groups ends at one.
             late_ticks = 0 if self._awake else self.ticks % self._rest_ticks
             skips = self._rest_ticks - 1 - late_ticks if self._may_rest() else 0
             delay_s = (1 + skips) * self._tick_interval_s
-            self._timer = self._scheduler.call_later(delay_s, self._on_timer, skips, self.cycles)
+            self._timer = self._scheduler.call_later(delay_s, self._on_timer, skips, self.loop.cycles)
 
     def _may_rest(self) -> bool:
         if self._rest_ticks == 1 or self.syncs.is_slow or len(self._pacer) or self._liveness.is_overdue():
@@ -254,7 +268,7 @@ class MultiRaftHost(ReadyLoop):
         due = {number: one for number, one in self._awake.items() if one.leads or one.node.state.election_elapsed}
         self.group_ticks += count * len(due)
         for _ in range(count):
-            self._tick_groups(due)
+            self.loop.tick_groups(due)
 
     def tick(self) -> None:
         """Advance the Raft clock of every group that is awake by one tick."""
@@ -264,12 +278,12 @@ class MultiRaftHost(ReadyLoop):
         self.ticks += 1
         self._pacer.before_tick(self.ticks)
         self.group_ticks += len(self._awake)
-        self._tick_groups(self._awake)
+        self.loop.tick_groups(self._awake)
         if self.syncs.is_slow:
-            self._hurry(group.group_id for group in self._dirty)
+            self.loop.hurry(group.group_id for group in self.loop.dirty)
 
         # 2. Send the shared heartbeats of busy groups, and give up the leadership checks that have had no answer.
-        if self._busy and self.ticks % self._renewal_ticks == 0:
+        if self.loop.busy and self.ticks % self._renewal_ticks == 0:
             self._renew()
         self._refuse(self._checks.tick())
 
@@ -277,7 +291,7 @@ class MultiRaftHost(ReadyLoop):
         # up to elect, and those led from here wake up if they have lost their quorum with it.
         verdict = self._liveness.tick(self._grace_of)
         for node_id, heartbeat in verdict.heartbeats:
-            self._network.send(node_id, [_between_processes(node_id, heartbeat)])
+            self._network.send(node_id, [between_processes(node_id, heartbeat)])
         self.store_heartbeats_sent += len(verdict.heartbeats)
         for group_id in verdict.wake:
             self._wake(self._groups[group_id])
@@ -287,39 +301,32 @@ class MultiRaftHost(ReadyLoop):
 
     def grace_ticks(self, group_id: int, leader_id: int) -> int:
         """Return the value for `RaftConfig.grace_ticks` of a group."""
-        process = self._process_of(group_id, leader_id)
+        process = self.loop.process_of(group_id, leader_id)
         return 0 if process is None else self._grace_of(process)
 
     def soon(self, act: Callable[[], None]) -> None:
         """Run `act` in a few milliseconds unless the host stops first. An exception from it is fatal to the host."""
-        self._scheduler.call_later(FAST_TICK_S, self._guarded, act)
-
-    def _guarded(self, act: Callable[[], None]) -> None:
-        try:
-            if not self._stopped:
-                act()
-        except BaseException as error:  # The state may be half changed, so the host must stop.
-            self._fail(error)
+        self._scheduler.call_later(FAST_TICK_S, self.loop.guarded, act)
 
     # -- busy groups --------------------------------------------------------------------------------------------------
     def _renew(self) -> None:
         """Send one renewal to each process that has a member of a busy group led from here."""
-        for group in list(self._busy):
+        for group in list(self.loop.busy):
             if group.removed or not group.node.busy:
-                del self._busy[group]
-        for node_id, renewal in renewals_of(self._busy, self._process_of):
-            self._network.send(node_id, [_between_processes(node_id, renewal)])
+                del self.loop.busy[group]
+        for node_id, renewal in renewals_of(self.loop.busy, self.loop.process_of):
+            self._network.send(node_id, [between_processes(node_id, renewal)])
 
     def _fast_tick(self) -> None:
         """Give a fast tick to the busy leaders, so that they notice a pause in their proposals or a stalled commit.
 
-        A busy leader sends new entries only to a quorum, until its proposals pause (raft/thrift.py). `_busy` holds all
-        such leaders. `_fast_ticking` holds those that have proposed since the last fast tick or wait for a commit.
+        A busy leader sends new entries only to a quorum, until its proposals pause (raft/thrift.py). `busy` holds all
+        such leaders. `fast_ticking` holds those that have proposed since the last fast tick or wait for a commit.
         While any group of this host proposes, the other leaders simply stay busy, so only those need a tick.
         """
-        host_is_busy = self._appended
-        self._appended = False
-        due = self._fast_ticking if host_is_busy else self._fast_ticking | self._busy
+        host_is_busy = self.loop.appended
+        self.loop.appended = False
+        due = self.loop.fast_ticking if host_is_busy else self.loop.fast_ticking | self.loop.busy
         for group in list(due):
             if group.removed:
                 self._forget_busy(group)
@@ -329,30 +336,30 @@ class MultiRaftHost(ReadyLoop):
             if not stays_busy:
                 self._forget_busy(group)
                 if node.has_ready():  # It has queued the entries that it had held back.
-                    self._mark(group)
+                    self.loop.mark(group)
             elif host_is_busy and node.state.log.committed == node.state.log.last_index():
                 # It waits for no commit, so it needs no fast tick before its next proposal or a pause of the host.
-                del self._fast_ticking[group]
-        self._fast_tick_is_scheduled = False
-        if self._fast_ticking or self._busy:
+                del self.loop.fast_ticking[group]
+        self.loop.fast_tick_is_scheduled = False
+        if self.loop.fast_ticking or self.loop.busy:
             self._start_fast_ticks()
 
     def _forget_busy(self, group: Group) -> None:
-        self._fast_ticking.pop(group, None)
-        self._busy.pop(group, None)
+        self.loop.fast_ticking.pop(group, None)
+        self.loop.busy.pop(group, None)
 
     def _start_fast_ticks(self) -> None:
         """Schedule the next fast tick."""
         # A commit that takes a whole fast tick counts as stalled. The interval therefore grows with the usual time of a
         # commit, or every commit of a loaded process would count.
-        interval_s = max(self._fast_tick_s, min(2 * self.usual_commit_s, self._fast_tick_s_max))
-        self._scheduler.call_later(interval_s, self._guarded, self._fast_tick)
-        self._fast_tick_is_scheduled = True
+        interval_s = max(self._fast_tick_s, min(2 * self.loop.usual_commit_s, self._fast_tick_s_max))
+        self._scheduler.call_later(interval_s, self.loop.guarded, self._fast_tick)
+        self.loop.fast_tick_is_scheduled = True
 
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: Group) -> None:
         group.node.wake(self._liveness.unheard_ticks(group.group_id))
-        self._mark(group)
+        self.loop.mark(group)
 
     def _hears_quorum(self, group: Group) -> bool:
         """Return True if the processes that are not silent have a quorum of this quiet group."""
@@ -362,7 +369,7 @@ class MultiRaftHost(ReadyLoop):
 
     def hears(self, group_id: int, peer_id: int) -> bool:
         """Return True if the process that hosts this peer of a quiet group has been heard from recently."""
-        process = self._process_of(group_id, peer_id)
+        process = self.loop.process_of(group_id, peer_id)
         return process is not None and not self._liveness.is_silent(process)
 
     def _follow_activity(self, group: Group) -> None:
@@ -381,7 +388,7 @@ class MultiRaftHost(ReadyLoop):
         state = node.state
         leads = state.leader == state.id
         others = [peer_id for peer_id in state.progress if peer_id != state.id] if leads else [state.leader]
-        processes = {peer_id: self._process_of(group.group_id, peer_id) for peer_id in others}
+        processes = {peer_id: self.loop.process_of(group.group_id, peer_id) for peer_id in others}
         known = {peer_id: process for peer_id, process in processes.items() if process is not None}
         if len(known) < len(others):  # Store heartbeats cannot cover a peer whose process is unknown.
             group.hibernating = False
@@ -407,17 +414,17 @@ class MultiRaftHost(ReadyLoop):
         refused: Sequence[_Read] = ()
         try:
             if content.startswith(QUESTION):
-                self._network.send(from_node, [_between_processes(from_node, answer_check(content, self._is_in_term))])
+                self._network.send(from_node, [between_processes(from_node, answer_check(content, self._is_in_term))])
             elif content.startswith(ANSWER):
                 confirmed, refused = self._checks.answered(from_node, content)
             elif content.startswith(RENEWAL):
-                self._network.send(from_node, [_between_processes(from_node, answer_renewal(content, self._groups))])
+                self._network.send(from_node, [between_processes(from_node, answer_renewal(content, self._groups))])
             elif content.startswith(RENEWED):
                 take_renewed(content, self._groups)
             else:
                 self._on_store_heartbeat(from_node, content)
         except Corruption:
-            self.messages_rejected += 1
+            self.loop.messages_rejected += 1
 
         # The reads run outside the block above, because an error of theirs is no fault of the message.
         try:
@@ -425,7 +432,7 @@ class MultiRaftHost(ReadyLoop):
             for read in confirmed:
                 read(True)
         except BaseException as error:
-            self._fail(error)
+            self.loop.fail(error)
 
     def _is_in_term(self, group_id: int, member_id: int, term: int) -> bool:
         """Answer one item of a leadership check: has this member stayed in the term of the leader that asks?"""
@@ -438,15 +445,15 @@ class MultiRaftHost(ReadyLoop):
 
     def _index_checked(self, group: Group, read: ReadState, confirmed: bool) -> None:
         """Answer a ReadIndex request, or start Raft's own round if the shared check did not confirm it."""
-        if group.removed or self._stopped:
+        if group.removed or self.loop.stopped:
             return
         if confirmed:
             group.callbacks.on_read_states([read])
         elif group.leads:
             group.node.read_index(read.context, self._lease_clock())
-            self._mark(group)
+            self.loop.mark(group)
             if self.syncs.is_slow:
-                self._hurry((group.group_id,))
+                self.loop.hurry((group.group_id,))
 
     # -- groups -------------------------------------------------------------------------------------------------------
     def add_group(self, group_id: int, node: RawNode, callbacks: GroupCallbacks) -> None:
@@ -457,7 +464,7 @@ class MultiRaftHost(ReadyLoop):
             raise UsageError("raft group ids begin at 1: messages of group 0 are between two processes")
         group = self._groups[group_id] = self._awake[group_id] = Group(group_id, node, callbacks)
         group.leads = node.status().role is NodeRole.LEADER
-        self._mark(group)
+        self.loop.mark(group)
 
     def remove_group(self, group_id: int) -> None:
         """Stop the group and abandon any Ready in progress. Its log remains until `raftlog.remove(group_id)`."""
@@ -476,35 +483,35 @@ class MultiRaftHost(ReadyLoop):
         return sorted(self._groups)
 
     def node(self, group_id: int) -> RawNode:
-        return self._find(group_id).node
+        return self.loop.find(group_id).node
 
     def status(self, group_id: int) -> RaftStatus:
-        return self._find(group_id).node.status()
+        return self.loop.find(group_id).node.status()
 
     # -- requests ------------------------------------------------------------------------------------------------------
     def propose_conf_change(self, group_id: int, change: ConfChange | ConfChangeV2) -> None:
         """Propose a membership change. If none is allowed now, it becomes an empty entry. Raises ProposalDropped."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         group.node.propose_conf_change(change)
-        self._mark(group)
+        self.loop.mark(group)
 
     def read_index(self, group_id: int, context: bytes) -> None:
         """Request a linearizable read, which `on_read_states` answers. Use a new `context` for each attempt."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         node, checks = group.node, self._checks
         if self.syncs.is_slow:
-            self._hurry((group_id,))
+            self.loop.hurry((group_id,))
         # One check between two processes confirms the leaders of many groups. A read that it cannot cover takes Raft's
         # own round of heartbeats.
         if self._shared_checks and (index := node.read_point()):
             checked = checks.add(group_id, node.state, partial(self._index_checked, group, ReadState(index, context)))
             if checks.has_questions:
-                self._schedule()
+                self.loop.schedule()
             if checked:
                 self.checked_reads += 1
                 return
         node.read_index(context, self._lease_clock())
-        self._mark(group)
+        self.loop.mark(group)
 
     def check_leader(self, group_id: int, done: Callable[[bool], None]) -> bool:
         """Add a leader to the shared check that `send_checks` sends. Return False if it needs `read_index`.
@@ -513,20 +520,12 @@ class MultiRaftHost(ReadyLoop):
         this call, and False proves nothing.
         """
         group = self._groups.get(group_id)
-        if group is None or self._stopped or not (self._shared_checks and group.node.read_point()):
+        if group is None or self.loop.stopped or not (self._shared_checks and group.node.read_point()):
             return False
         checked = self._checks.add(group_id, group.node.state, done)
         if checked:
             self.checked_reads += 1
         return checked
-
-    def send_checks(self) -> None:
-        """Send the waiting leadership checks now, without a cycle."""
-        if self._checks.has_questions and not self._stopped:
-            questions: dict[int, list[GroupMessage]] = {}
-            self._add_questions(questions)
-            for node_id, messages in questions.items():
-                self._network.send(node_id, messages)
 
     def end_checks(self) -> None:
         """Refuse all open leadership checks. A host that has stopped would never answer them."""
@@ -534,45 +533,45 @@ class MultiRaftHost(ReadyLoop):
 
     def campaign(self, group_id: int, reason: str = "it is the only voter") -> None:
         """Start an election now. `reason` follows the word "because" in the history and in the log."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         group.node.campaign(reason.encode())
-        self._mark(group)
+        self.loop.mark(group)
 
     def resume(self, group_id: int) -> None:
         """Apply the entries that the group's node has taken back, unless the group has been removed meanwhile."""
         if (group := self._groups.get(group_id)) is not None:
             group.node.resume()
-            self._mark(group)
+            self.loop.mark(group)
 
     def tell_commit(self, group_id: int) -> None:
         """Send the group's commit index to its followers now, instead of with the next entries."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         group.node.tell_commit()
-        self._mark(group)
+        self.loop.mark(group)
 
     def transfer_leader(self, group_id: int, peer_id: int, reason: str = "") -> None:
         """Start a leader transfer. `reason` is as for `campaign`."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         group.node.transfer_leader(peer_id, reason.encode()[:REASON_BYTES_MAX])
-        self._mark(group)
+        self.loop.mark(group)
 
     def snapshot_installed(self, group_id: int) -> None:
         """Resume the group once the snapshot for which `on_snapshot` returned False is durably installed."""
-        group = self._find(group_id)
+        group = self.loop.find(group_id)
         if group.held is None or group.installed:
             raise UsageError(f"raft group {group_id} waits for no snapshot")
         group.installed = True
-        self._mark(group)
+        self.loop.mark(group)
 
     # -- MessageSink --------------------------------------------------------------------------------------------------
     def receive(self, from_node: int, messages: list[GroupMessage]) -> None:
         """Step the groups with a batch of messages from the process `from_node`."""
-        if self._stopped or self.failure is not None:
+        if self.loop.stopped:
             return
         self._liveness.heard(from_node)
-        self._receive(from_node, messages)
+        self.loop.receive(from_node, messages)
         if self.syncs.is_slow:
-            self._hurry(group_id for group_id, message in messages if group_id and message.type in URGENT_TYPES)
+            self.loop.hurry(group_id for group_id, message in messages if group_id and message.type in URGENT_TYPES)
 
     def _on_unrouted(self, from_node: int, group_id: int, message: Message) -> Group | None:
         """Handle a message for no running group. Return the group if its owner has just started it."""
@@ -583,16 +582,16 @@ class MultiRaftHost(ReadyLoop):
             self.on_unknown_group(from_node, group_id, message)
         group = self._groups.get(group_id)
         if group is None:
-            self.messages_rejected += 1
+            self.loop.messages_rejected += 1
         return group
 
     def step(self, group_id: int, message: Message) -> None:
         """Deliver a message that originates in this process."""
-        self._step(self._find(group_id), message)
+        self.loop.step(self.loop.find(group_id), message)
 
     def undelivered(self, node_id: int, messages: list[GroupMessage]) -> None:
         """Handle messages that could not be sent. Each leader that has lost appends goes back to probing."""
-        if self._stopped:
+        if self.loop.stopped:
             return
         self._refuse(self._checks.give_up(node_id))
         reported: set[tuple[int, int]] = set()
@@ -601,24 +600,9 @@ class MultiRaftHost(ReadyLoop):
             if group is not None and message.type is _APP and (group_id, message.to) not in reported:
                 reported.add((group_id, message.to))
                 group.node.report_unreachable(message.to)
-                self._mark(group)
+                self.loop.mark(group)
 
-    # -- the rare parts of a cycle -------------------------------------------------------------------------------------
-    def _add_questions(self, early: dict[int, list[GroupMessage]]) -> None:
-        """Add the waiting leadership checks to the messages that leave before the sync."""
-        for node_id, question in self._checks.take_questions():
-            early.setdefault(node_id, []).append(_between_processes(node_id, question))
-
-    def _install(self, group: Group, ready: Ready) -> bool:
-        """Let the owner install the snapshot of `ready`. If it has not finished, hold the Ready and return False."""
-        group.held = ready
-        group.installed = False
-        if not group.callbacks.on_snapshot(ready.snapshot):
-            return False
-        group.held = None
-        self.snapshots_installed += 1
-        return True
-
+    # -- the hooks of the loop -----------------------------------------------------------------------------------------
     def _leader_changed(self, group: Group, soft_state: SoftState) -> None:
         """Handle a Ready with a new leader or role, and pass it on to the group's owner."""
         group.leads = soft_state.role is NodeRole.LEADER
@@ -638,28 +622,7 @@ class MultiRaftHost(ReadyLoop):
             self.history.lost(group.group_id, state, before)
             return
         self.leader_changes += 1
-        self.history.elected(group.group_id, state, self._process_of(group.group_id, state.leader) or 0)
-
-    def _send_snapshot(self, group: Group, message: Message) -> None:
-        """Start the transfer of a snapshot. Raft is told the outcome even of a failure, or it would wait forever."""
-        node_id = self._process_of(group.group_id, message.to)
-        peer_id = message.to
-
-        def done(accepted: bool) -> None:
-            if accepted:
-                self.snapshots_sent += 1
-            else:
-                self.snapshots_failed += 1
-            if not (group.removed or self._stopped or self.failure is not None):
-                group.node.report_snapshot(peer_id, accepted)
-                self._mark(group)
-
-        if node_id is None:
-            self.messages_unroutable += 1
-            self._scheduler.call_soon(done, False)
-            return
-        payload = group.callbacks.snapshot_payload(message)
-        self._network.send_snapshot(node_id, group.group_id, message, payload, done)
+        self.history.elected(group.group_id, state, self.loop.process_of(group.group_id, state.leader) or 0)
 
     def _save(self, items: list[SaveItem], sync: bool) -> None:
         """Write the items of a cycle, and finish it when they are durable."""
@@ -668,64 +631,27 @@ class MultiRaftHost(ReadyLoop):
                 tracer.saving()
             self.raftlog.save(items, sync=False)
             if sync:
-                self._apply_early()
+                self.loop.apply_early()
                 if self.syncs.is_slow:
                     # Another thread syncs, so that this one can serve heartbeats and reads. The cycle stays open.
                     self.syncs.begin(self.raftlog.sync, partial(self._saved, items))
                     return
                 self.syncs.run(self.raftlog.sync)
         except BaseException as error:
-            self._fail(error)
+            self.loop.fail(error)
             return
         self._saved(items, None)
 
     def _saved(self, items: list[SaveItem], error: BaseException | None) -> None:
         """Finish the cycle whose write has ended, or stop the host if it has failed."""
-        if self._stopped:
+        if self.loop.stopped:
             return
         if error is not None:
-            self._fail(error)
+            self.loop.fail(error)
             return
         for tracer in self.tracers:
             tracer.saved(items)
-        self._finish()
-
-    # -- heartbeats and reads on a slow disk ---------------------------------------------------------------------------
-    def _hurry(self, group_ids: Iterable[int]) -> None:
-        """Serve the heartbeats and reads of these groups at the end of this iteration, even if a cycle is open."""
-        was_scheduled = bool(self._urgent)
-        self._urgent.update(group_ids)
-        if self._urgent and not was_scheduled:
-            self._scheduler.call_soon(self._guarded, self._serve_urgent)
-
-    def _serve_urgent(self) -> None:
-        """Send the heartbeats and answer the reads of the groups that were passed to `_hurry`."""
-        group_ids, self._urgent = self._urgent, set()
-        outgoing: dict[int, list[GroupMessage]] = {}
-        for group_id in group_ids:
-            group = self._groups.get(group_id)
-            if group is None or group.held is not None:
-                continue
-            messages, read_states = group.node.take_urgent()
-            for message in messages:
-                if (process := self._process_of(group_id, message.to)) is None:
-                    self.messages_unroutable += 1
-                else:
-                    outgoing.setdefault(process, []).append((group_id, message))
-            if read_states:
-                group.callbacks.on_read_states(read_states)
-        self._add_questions(outgoing)
-        for process, batch in outgoing.items():
-            self._network.send(process, batch)
-
-    # -- internals -----------------------------------------------------------------------------------------------------
-    def _find(self, group_id: int) -> Group:
-        if self.failure is not None:
-            raise InvariantError(f"the raft host stopped: {self.failure}")
-        group = self._groups.get(group_id)
-        if group is None:
-            raise UsageError(f"raft group {group_id} does not run here")
-        return group
+        self.loop.finish()
 
     def _before_step(self, group: Group, message: Message) -> None:
         """Prepare a quiet group for a message."""
@@ -735,17 +661,6 @@ class MultiRaftHost(ReadyLoop):
             # counted no ticks, so it must first learn how long the leader's process has been silent.
             node.wake(self._liveness.unheard_ticks(group.group_id))
 
-    def _step_failed(self, group: Group, error: BaseException) -> bool:
-        """Handle an exception from Raft's `step`, and return True if the group goes on."""
-        if isinstance(error, (StepRejected, ProposalDropped)):
-            self.messages_rejected += 1
-            return True
-        if isinstance(error, LogLost):
-            self._stop_lost_group(group, error)
-        else:
-            self._fail(error)
-        return False
-
     def _stop_lost_group(self, group: Group, error: LogLost) -> None:
         """Stop a group that has detected a lost log. The process and its other groups keep running."""
         self.remove_group(group.group_id)
@@ -753,11 +668,10 @@ class MultiRaftHost(ReadyLoop):
         try:
             group.callbacks.on_log_lost(error)
         except BaseException as failure:
-            self._fail(failure)
+            self.loop.fail(failure)
 
-    def _fail(self, error: BaseException) -> None:
-        """Stop the host permanently, so that nothing more is saved, sent or applied, and call `on_fatal`."""
-        self.failure = error
+    def _on_failure(self, error: BaseException) -> None:
+        """Stop the timer too, and call `on_fatal`."""
         self.stop()
         if not isinstance(error, InvariantError):
             wrapped = InvariantError(f"the raft host failed: {type(error).__name__}: {error}")
@@ -776,18 +690,18 @@ class MultiRaftHost(ReadyLoop):
             "group_ticks": self.group_ticks,
             "beats_sent": self.store_heartbeats_sent,
             "beats_received": self.store_heartbeats_received,
-            "turns": self.cycles,
-            "readies": self.readies,
+            "turns": self.loop.cycles,
+            "readies": self.loop.readies,
             "checked_reads": self.checked_reads,
             "saves": self.raftlog.saves,
             "syncs": self.raftlog.syncs,
             "log_records": self.raftlog.records,
             "log_rewrites": self.raftlog.rewrites,
-            "messages_received": self.messages_received,
-            "messages_rejected": self.messages_rejected,
-            "messages_unroutable": self.messages_unroutable,
-            "proposals_dropped": self.proposals_dropped,
-            "snapshots_sent": self.snapshots_sent,
-            "snapshots_failed": self.snapshots_failed,
-            "snapshots_installed": self.snapshots_installed,
+            "messages_received": self.loop.messages_received,
+            "messages_rejected": self.loop.messages_rejected,
+            "messages_unroutable": self.loop.messages_unroutable,
+            "proposals_dropped": self.loop.proposals_dropped,
+            "snapshots_sent": self.loop.snapshots_sent,
+            "snapshots_failed": self.loop.snapshots_failed,
+            "snapshots_installed": self.loop.snapshots_installed,
         }

@@ -26,8 +26,6 @@ from dataclasses import dataclass, field
 
 from nokv.errors import Corruption, UsageError
 
-PROCESS_GROUP_ID = 0
-"""The group id of messages between processes. No Raft group may use it."""
 BUCKETS = 64
 HEARTBEAT_VERSION = 1
 _LAYOUT = struct.Struct(f"<B{2 * BUCKETS}Q")

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, BinaryIO, Protocol
 
+from nokv._ext.cluster.cycle import Group
+from nokv.cluster.multiraft.raftlog import SaveItem
 from nokv.cluster.multiraft.wire import GroupMessage
 from nokv.cluster.raft.errors import LogLost
 from nokv.cluster.raft.types import Entry, Message, RaftSnapshot, ReadState, SoftState
@@ -118,6 +120,29 @@ class Network(Protocol):
     ) -> None:
         """Stream a MsgSnap and its files. `done` is called once, later, with True if the receiver accepted it."""
         ...
+
+
+@dataclass(slots=True, kw_only=True)
+class CycleHooks:
+    """Everything that a `ReadyLoop` asks of its host."""
+
+    save: Callable[[list[SaveItem], bool], None]
+    """Writes the items of a cycle, with a sync if the flag is set, and then calls the loop's `finish` or `fail`.
+    Between the write and the sync it may call `apply_early`."""
+    unrouted: Callable[[int, int, Message], Group | None]
+    """Takes the sending process, the group id and a message for no running group. Returns the group if it now runs."""
+    before_quiet_step: Callable[[Group, Message], None]
+    """Prepares a quiet group for a message."""
+    follow_activity: Callable[[Group], None]
+    """Is told that the group may have gone quiet or woken up."""
+    leader_changed: Callable[[Group, SoftState], None]
+    """Is told that a Ready has a new leader or role."""
+    start_fast_ticks: Callable[[], None]
+    """Is told that a thrifty leader has become busy while no fast tick is scheduled."""
+    log_lost: Callable[[Group, LogLost], None]
+    """Must stop a group that has found entries missing from its log."""
+    failed: Callable[[BaseException], None]
+    """Is told the error that has stopped the loop."""
 
 
 class GroupCallbacks:

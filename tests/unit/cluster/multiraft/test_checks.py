@@ -48,10 +48,10 @@ def test_one_message_to_each_process_of_a_quorum_and_no_group_wakes(nodes):
     hosts = [node.host for node in cluster.nodes.values()]
     cluster.loop.run_until(lambda: all(host.stats()["groups_quiet"] == 8 for host in hosts))
     cluster.loop.run_for(TICK_S)
-    sent, before = spy(cluster.nodes[1]), [(host.readies, host.raftlog.syncs) for host in hosts]
+    sent, before = spy(cluster.nodes[1]), [(host.loop.readies, host.raftlog.syncs) for host in hosts]
     assert read(cluster, b"r") == list(cluster.groups)
     assert len(sent) == nodes // 2
-    assert [(host.readies, host.raftlog.syncs) for host in hosts] == before
+    assert [(host.loop.readies, host.raftlog.syncs) for host in hosts] == before
     assert cluster.nodes[1].machines[1].reads[-1].index == hosts[0].status(1).commit
 
 

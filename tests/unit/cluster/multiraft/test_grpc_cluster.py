@@ -223,6 +223,6 @@ async def test_snapshot_over_the_wire(tmp_path: Path) -> None:
             node.log.group(1).compact(node.applied_index)
         back = await cluster.start(behind.node_id)
         assert await cluster.converge() == [b"first"] + [b"%d" % i for i in range(30)]
-        assert back.host.snapshots_installed == 1 and back.transport.stats()["snapshots_received"] == 1
+        assert back.host.loop.snapshots_installed == 1 and back.transport.stats()["snapshots_received"] == 1
         await cluster.propose(b"last")
         assert (await cluster.converge())[-1] == b"last"

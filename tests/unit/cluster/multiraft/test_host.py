@@ -58,7 +58,7 @@ def test_idle_groups_cost_no_cycle_no_record_no_sync() -> None:
     node = cluster.nodes[1]
     for group_id in cluster.groups:
         node.host.campaign(group_id)
-    cluster.loop.run_until(lambda: node.host.stats()["groups_leading"] == 2000 and not node.host._dirty)
+    cluster.loop.run_until(lambda: node.host.stats()["groups_leading"] == 2000 and not node.host.loop.dirty)
     cluster.loop.run_for(0.001)
     before = node.host.stats()
     events = cluster.loop.events
@@ -75,11 +75,11 @@ def test_busy_group_does_not_touch_the_idle_ones() -> None:
     node = cluster.nodes[1]
     for group_id in cluster.groups:
         node.host.campaign(group_id)
-    cluster.loop.run_until(lambda: node.host.stats()["groups_leading"] == 500 and not node.host._dirty)
+    cluster.loop.run_until(lambda: node.host.stats()["groups_leading"] == 500 and not node.host.loop.dirty)
     cluster.loop.run_for(0.001)
-    readies = node.host.readies
+    readies = node.host.loop.readies
     cluster.propose(b"x", 7)
-    assert node.host.readies - readies <= 3
+    assert node.host.loop.readies - readies <= 3
 
 
 @pytest.mark.parametrize("disk", ["files", "power_loss"])
@@ -200,7 +200,7 @@ def test_snapshot_brings_a_lagging_follower_up_and_survives_restart() -> None:
     cluster.network.heal()
     assert cluster.converge() == [b"%d" % i for i in range(30)]
     node = cluster.nodes[behind]
-    assert node.host.snapshots_installed == 1
+    assert node.host.loop.snapshots_installed == 1
     start = node.log.group(1).first_index()
     assert start > 11
     cluster.propose(b"after")
@@ -212,7 +212,7 @@ def test_first_snapshot_is_lost_and_sent_again() -> None:
     cluster = HostCluster()
     behind = _lagging(cluster)
     cluster.network.heal()
-    sent = cluster.elect().host.snapshots_failed
+    sent = cluster.elect().host.loop.snapshots_failed
     original = cluster.network._stage
     failures = []
 
@@ -223,8 +223,8 @@ def test_first_snapshot_is_lost_and_sent_again() -> None:
 
     cluster.network._stage = lose_once  # type: ignore[method-assign, assignment]
     assert cluster.converge() == [b"%d" % i for i in range(30)]
-    assert failures and sum(n.host.snapshots_failed for n in cluster.nodes.values()) > sent
-    assert cluster.nodes[behind].host.snapshots_installed == 1
+    assert failures and sum(n.host.loop.snapshots_failed for n in cluster.nodes.values()) > sent
+    assert cluster.nodes[behind].host.loop.snapshots_installed == 1
 
 
 def test_group_waits_for_its_snapshot_while_others_go_on() -> None:
@@ -269,9 +269,9 @@ def test_removed_group_stays_away() -> None:
     node = cluster.nodes[3]
     node.host.remove_group(1)
     node.log.remove(1)
-    rejected = node.host.messages_rejected
+    rejected = node.host.loop.messages_rejected
     cluster.loop.run_for(0.5)
-    assert node.host.messages_rejected > rejected  # the others still send messages to it
+    assert node.host.loop.messages_rejected > rejected  # the others still send messages to it
     again = cluster.restart(cluster.kill(3))
     assert again.host.group_ids() == [2]
     with pytest.raises(UsageError):

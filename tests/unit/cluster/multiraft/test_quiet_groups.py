@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
+from nokv._ext.cluster.cycle import PROCESS_GROUP_ID
 from nokv.cluster.multiraft.elections import SLOTS
-from nokv.cluster.multiraft.liveness import PROCESS_GROUP_ID
 from nokv.cluster.multiraft.wire import GroupMessage
 from nokv.cluster.raft.types import Message, MessageType, NodeRole
 from nokv.errors import UsageError
@@ -307,9 +307,9 @@ def test_a_removed_group_is_not_vouched_for() -> None:
 def test_hostile_beats_are_counted_and_change_nothing() -> None:
     cluster = resting()
     host = cluster.nodes[1].host
-    rejected = host.messages_rejected
+    rejected = host.loop.messages_rejected
     host.receive(2, [(PROCESS_GROUP_ID, Message(MessageType.HEARTBEAT, to=1, context=b"junk"))])
-    assert host.messages_rejected == rejected + 1 and host.node(1).quiet
+    assert host.loop.messages_rejected == rejected + 1 and host.node(1).quiet
 
 
 def test_group_zero_is_taken() -> None:

@@ -110,7 +110,7 @@ def test_a_rarely_written_region_of_a_busy_store_shares_its_heartbeats(load, mon
     for region_id in load.regions.values():
         peers = [store.peer(region_id) for store in load.sim.stores.values()]
         assert len({peer.applied.index for peer in peers}) == 1 and all(peer.raw.quiet for peer in peers)
-    assert not load.leader.host._busy
+    assert not load.leader.host.loop.busy
 
 
 @pytest.mark.parametrize("size", [1, 25, 24 * (renewals.ITEMS_MAX + 1)])

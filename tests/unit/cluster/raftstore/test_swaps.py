@@ -77,7 +77,7 @@ def test_a_leader_that_dies_while_it_removes_the_only_other_voter_leads_again(tm
         sim.expand(2, 201)
         sim.settle()
         host, topology = leader.host, leader.store.topology
-        removal_index, save = leader.peer().log.last_index() + 1, host._save
+        removal_index, save = leader.peer().log.last_index() + 1, host.loop.hooks.save
 
         def die_before_the_commit_is_saved(items, sync):
             if any(state is not None and state.commit >= removal_index for _, state, *_ in items):
@@ -86,10 +86,10 @@ def test_a_leader_that_dies_while_it_removes_the_only_other_voter_leads_again(tm
             else:
                 save(items, sync)
 
-        host._save = die_before_the_commit_is_saved
+        host.loop.hooks.save = die_before_the_commit_is_saved
         topology.propose(topology.plan_removal(1, 201), 1, 10_000, lambda *_: None)
         sim.loop.run_for(1)
-        assert host._stopped
+        assert host.loop.stopped
         leader.restart()
         sim.loop.run_until(lambda: leader.peer().is_leader and len(leader.peer().region.peers) == 1)
         assert sim.get([b"a"]) == [b"1"]
