@@ -76,6 +76,8 @@ def make_store() -> tuple[CrashFiles, list[State]]:
 
 
 STORE, HISTORY = make_store()
+FLUSHED = next(at for at, state in enumerate(HISTORY) if b"tail00" in state) - 1
+"""The last state that is in the tables. No damage of the log may lead to an earlier one."""
 
 
 def paths(directory: str = "db") -> Iterator[str]:
@@ -121,7 +123,7 @@ def check(path: str, content: bytes, what: str) -> str:
         if found != HISTORY[-1]:
             assert path.startswith("db/wal/"), f"{what}: wrong data"
             # If the non-zero data ends elsewhere, the last sectors look as if they had never been written.
-            lost = -2 if len(content.rstrip(b"\0")) == used(path) else -len(HISTORY)
+            lost = -2 if len(content.rstrip(b"\0")) == used(path) else FLUSHED
             assert found in HISTORY[lost:], f"{what}: more than the last record is gone"
             return "shorter"
         sound = reads_rightly(db, path, what) and sound

@@ -2,6 +2,7 @@
 
 import random
 import struct
+from itertools import pairwise
 
 import pytest
 
@@ -12,6 +13,12 @@ from tests.support.fakes.files import CrashFiles, CrashPoint
 
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"key%04d" % n for n in range(300)]
+PLACES = [("plain", key) for key in KEYS] + [("other", key) for key in KEYS[:20]]
+GROUP_KEYS_MAX = 20
+SECTOR_KEYS_MAX = 50
+"""The most keys in the groups that one sector overlaps."""
+RANGE_DELETES_BYTES_MAX = 64
+"""The range deletes come last before the filter. If they are lost, any key may have been affected."""
 ENCODINGS = {
     "format 2": {"table_format": 2, "block_bytes": 500},
     "records": {},
@@ -63,6 +70,14 @@ def repaired(files, path, content):
     return report, len(changed)
 
 
+def reported(report):
+    """Return the number of keys that the report names as possibly lost."""
+    return sum(
+        any(r.family == family and r.start <= key < (r.end or b"\xff") for r in report.lost_ranges)
+        for family, key in PLACES
+    )
+
+
 def flipped(data, at):
     return data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]
 
@@ -84,7 +99,9 @@ def flip_bits(encoding, step):
     data = files.read_file(path)
     filter_at, _, properties_at, _, index_at, _ = struct.unpack_from("<6Q", data, len(data) - 64)
     for at in [*range(0, filter_at, step), filter_at - 12]:
-        assert repaired(files, path, flipped(data, at))[1] <= 40
+        report, changed = repaired(files, path, flipped(data, at))
+        assert changed <= GROUP_KEYS_MAX
+        assert reported(report) <= GROUP_KEYS_MAX or at >= filter_at - RANGE_DELETES_BYTES_MAX
     for at in (filter_at + 70, properties_at + 3, index_at + 3, len(data) - 30, len(data) - 1):
         report, changed = repaired(files, path, flipped(data, at))
         assert (changed, report.lost_ranges) == (0, ())
@@ -94,11 +111,15 @@ def flip_bits(encoding, step):
 def test_lost_sectors_and_a_lost_end_are_reported(encoding):
     files, path = make(encoding)
     data, rng = files.read_file(path), random.Random(2)
+    changed_by_cuts = []
     for at in range(0, len(data), len(data) // 9):
-        repaired(files, path, data[:at])
+        changed_by_cuts.append(repaired(files, path, data[:at])[1])
         for sector in (bytes(512), rng.randbytes(512), data[:512]):
             if (damaged := (data[:at] + sector + data[at + 512 :])[: len(data)]) != data:
-                repaired(files, path, damaged)
+                report, _ = repaired(files, path, damaged)
+                if at < 0.8 * len(data):  # All keys depend on the dictionary and the range deletes, which come later.
+                    assert reported(report) <= SECTOR_KEYS_MAX
+    assert all(shorter > longer for shorter, longer in pairwise(changed_by_cuts)), changed_by_cuts
     assert repaired(files, path, data[:-70])[1] == 0
 
 
@@ -144,7 +165,9 @@ def test_without_a_manifest_a_damaged_table_is_salvaged_too():
     for name in files.listdir("db"):
         if name.startswith("MANIFEST"):
             files.remove(f"db/{name}")
-    (lost,) = nokv.repair("db", files=files).lost_ranges
+    report = nokv.repair("db", files=files)
+    (lost,) = report.lost_ranges
+    assert 0 < reported(report) <= GROUP_KEYS_MAX
     with open_db(files) as db:
         assert all(db.get(key) == want.get(key) for key in KEYS if not lost.start <= key < lost.end)
 
@@ -154,7 +177,7 @@ def test_a_crash_during_a_salvage_loses_no_more():
     files, path = make("records")
     files.rot(path, flipped(files.read_file(path), 2000))
     whole = files.crash_clone("keep")
-    nokv.repair("db", files=whole)
+    assert 0 < reported(nokv.repair("db", files=whole)) <= GROUP_KEYS_MAX
     want = contents(whole)
     for operation in range(1000):
         disk = files.crash_clone("keep")
@@ -194,7 +217,9 @@ def test_a_store_stays_writable_when_a_compaction_meets_damage(level):
         for fails in (lambda: db.get(KEYS[150]), db.compact):
             with pytest.raises(nokv.Corruption):
                 fails()
-    (lost,) = nokv.repair("db", files=files).lost_ranges
+    report = nokv.repair("db", files=files)
+    (lost,) = report.lost_ranges
+    assert 0 < reported(report) <= GROUP_KEYS_MAX
     with open_db(files, **options) as db:
         db.compact()
         assert all(db.get(key) == model[key] for key in KEYS if not lost.start <= key < lost.end)
