@@ -26,6 +26,7 @@ if importlib.util.find_spec("grpc"):  # the library's tests also run without the
     import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 
 pytest_plugins = ["pytester", "tests.costs", "tests.gate"]
+pytest.register_assert_rewrite("tests.compat", "tests.crash", "tests.e2e", "tests.unit")  # for their helper modules
 
 EXAMPLES_PERCENT = count(50, 500, 10_000)  # percentage of the examples that a test asks for
 TMPFS = Path("/dev/shm")

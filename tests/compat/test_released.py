@@ -26,16 +26,10 @@ from nokv.cluster.control import FORMATS
 from nokv.compat import plyvel
 from nokv.local.cluster import LocalCluster, _reserve
 from nokv.local.site import decode_site
+from tests.compat.released_directories import CASES, RELEASES, unpack
 from tests.e2e.helpers.commands import ROOT, call, ok
-from tests.support.archives import extract
 from tests.support.waiting import until
 
-RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
-CASES = [
-    pytest.param(release, name, want, id=f"{release.name}-{name}")
-    for release in RELEASES
-    for name, want in json.loads((release / "expected.json").read_text())["directories"].items()
-]
 DIRECTORIES = [case for case in CASES if case.values[2]["shape"] == "standalone"]
 BACKUPS = [case for case in CASES if case.values[2]["shape"] == "backup"]
 CLUSTERS = [
@@ -51,11 +45,6 @@ def digest(pairs: Iterable[tuple[bytes, bytes]]) -> dict[str, Any]:
         hasher.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
         count += 1
     return {"pairs": count, "sha256": hasher.hexdigest()}
-
-
-def unpack(release: Path, name: str, into: Path) -> Path:
-    extract(release / f"{name}.tar.xz", into)
-    return into / name
 
 
 @pytest.mark.sample(3)

@@ -21,7 +21,7 @@ import nokv
 from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.local.cluster import free_ports
-from tests.compat.test_released import CASES, unpack
+from tests.compat.released_directories import CASES, unpack
 
 pytestmark = pytest.mark.e2e
 

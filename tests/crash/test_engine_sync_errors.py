@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 import nokv
-from tests.crash.test_engine_crash_points import HISTORY, MAKES_DURABLE, OPERATIONS, OPTIONS, WORKLOAD, carry_out
+from tests.crash.workload import HISTORY, MAKES_DURABLE, OPERATIONS, OPTIONS, WORKLOAD, carry_out
 from tests.support.fakes.executor import StepExecutor
 from tests.support.fakes.faults import FaultFiles
 from tests.support.fakes.files import CrashFiles

@@ -17,8 +17,8 @@ import pytest
 import nokv
 from nokv.env.platform import LINUX
 from tests.counts import count
+from tests.crash.killed_writer import SEED, Expected, acknowledgements, environment
 from tests.crash.stress import Plan, command, draw_options
-from tests.crash.test_engine_sigkill import SEED, Expected, acknowledgements, environment
 
 CALLS = (
     "write",

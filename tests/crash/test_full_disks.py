@@ -15,7 +15,7 @@ import pytest
 import nokv
 from tests.counts import count
 from tests.crash import full_disk
-from tests.crash.test_file_systems import MIB, mount, system  # noqa: F401
+from tests.crash.file_systems import MIB, mount, system  # noqa: F401
 from tests.support.sanitizer import without_leaks
 
 pytestmark = pytest.mark.long(ci=True)

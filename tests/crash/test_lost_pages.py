@@ -11,7 +11,7 @@ from nokv.cluster.raft.types import Entry, EntryKind, HardState
 from nokv.engine.wal import Wal
 from tests.counts import count
 from tests.crash.forgetful import ForgetfulFiles
-from tests.crash.test_engine_crash_points import OPERATIONS, OPTIONS, carry_out
+from tests.crash.workload import OPERATIONS, OPTIONS, carry_out
 from tests.support.fakes.executor import StepExecutor
 from tests.support.fakes.files import CrashFiles
 

@@ -11,13 +11,13 @@ import pytest
 
 import nokv.compat.plyvel as plyvel
 from tests.counts import count
-from tests.unit.compat.test_order import ORDERS, check, converging
+from tests.unit.compat.orders import ORDERS, check, converging
 
 ROOT = Path(__file__).resolve().parents[2]
 WRITER = """
 import sys
 import nokv.compat.plyvel as plyvel
-from tests.unit.compat.test_order import ORDERS, converging
+from tests.unit.compat.orders import ORDERS, converging
 
 db = plyvel.DB(sys.argv[1], create_if_missing=True, comparator=ORDERS["numeric"], comparator_name=b"numeric")
 numbers = converging(40_000)

@@ -438,7 +438,7 @@ def parse_block(data: memoryview) -> list[tuple[bytes, int, int, bytes]]:
 
 
 def reference_block(payload: bytes) -> list[tuple[bytes, int, int, bytes]]:
-    from tests.unit.engine.test_table import read_payload
+    from tests.unit.engine.tables import read_payload
 
     found = read_payload(payload)
     if found is None:

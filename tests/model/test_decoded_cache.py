@@ -24,7 +24,7 @@ from tests.fuzz.references import Pieces
 from tests.support.knobs import knobs
 from tests.support.sanitizer import own_allocator
 from tests.support.waiting import until
-from tests.unit.engine.test_table import MAX, build, order
+from tests.unit.engine.tables import MAX, build, order
 
 ADMIT_EVERY = "_ext.sst.blockcache.ADMIT_EVERY"
 ZSTD = {"compression": "zstd", "upper_compression": "zstd", "value_file_threshold": 2000, "durability": "process"}

@@ -11,7 +11,7 @@ import pytest
 
 from bench.cluster import throughput
 from bench.harness import manual, stolen
-from tests.test_layers import ROWS
+from tests.project.layers import ROWS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])

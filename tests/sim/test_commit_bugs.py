@@ -16,7 +16,7 @@ from tests.sim.cluster.mutants import COMMIT_MUTANTS
 from tests.sim.cluster.ordered import OrderedLoad, as_json
 from tests.sim.cluster.stage import A, Tap, Z, play
 from tests.sim.control.mutants import planted
-from tests.sim.test_time_bugs import Late
+from tests.sim.late import Late
 
 TTL_OVER_S = 5.5
 

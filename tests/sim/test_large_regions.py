@@ -17,8 +17,8 @@ from nokv.rpc.region_wire import peer_to_pb
 from tests.sim.cluster.checks import covers_all
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import JOINING_FROM, ClusterSim
+from tests.sim.outages import hold_snapshots
 from tests.sim.seeds import run_seed
-from tests.sim.test_outages import hold_snapshots
 
 KEYS = [b"k%03d" % number for number in range(400)]
 DATA_BYTES, PART_BYTES = 400_000, 100_000

@@ -10,7 +10,7 @@ from nokv.errors import Busy, PreconditionFailed, Unavailable, WrongCluster
 from nokv.pb import coordinator_pb2 as pb
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.status import status
-from tests.sim.test_outages import holder_and_standby, in_cluster, restart, transact
+from tests.sim.outages import holder_and_standby, in_cluster, restart, transact
 
 
 async def move(sim, coordinator, address):

@@ -20,41 +20,15 @@ from tests.sim.cluster.status import status
 from tests.sim.control.disks import copied
 from tests.sim.control.mutants import planted
 from tests.sim.etcd_world import EtcdWorld
+from tests.sim.outages import hold_snapshots, holder_and_standby, in_cluster, leaders, restart, transact
 from tests.sim.outsiders import stutter
 from tests.sim.values import Violation
-from tests.support.fakes.network import SimNetwork
-
-
-def in_cluster(script: Any) -> None:
-    """Run `script(sim, db)` in a healthy cluster with the default options."""
-    sim = LivenessSim(1)
-
-    async def program() -> None:
-        await asyncio.sleep(2)
-        db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())
-        db.backend.deadlines.timeout_s = 5.0
-        await transact(db)
-        await script(sim, db)
-
-    with sim.founded():
-        sim.finish("the script", program(), 120)
-
-
-async def transact(db: Any, **options: Any) -> None:
-    await db.put(b"0-a", b"1", **options)
-    async with db.transaction(**options) as txn:
-        txn.put(b"9-z", await txn.get(b"0-a"))
-    assert [key async for key in db.scan(**options)]
 
 
 def cut(sim: LivenessSim, ones: Any, others: Any) -> None:
     sim.links.blocked |= {
         pair for a in ones for b in others for pair in ((a.node_id, b.node_id), (b.node_id, a.node_id))
     }
-
-
-def leaders(sim: LivenessSim) -> set[Any]:
-    return {store for store, _ in sim.operator.leaders()}
 
 
 @pytest.mark.long(ci=True)
@@ -323,17 +297,6 @@ def test_a_coordinator_without_a_standby_keeps_its_lease() -> None:
     in_cluster(script)
 
 
-def holder_and_standby(sim: LivenessSim) -> list[Any]:
-    return sorted(sim.coordinators, key=lambda each: not each.serving())
-
-
-async def restart(sim: LivenessSim, process: Any) -> None:
-    process.stop()
-    while process.up:
-        await asyncio.sleep(0.05)
-    process.start()
-
-
 @pytest.mark.long(ci=True)
 def test_a_planned_hand_over_of_the_lease_hardly_pauses_transactions() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -474,12 +437,6 @@ def test_the_status_is_not_healthy_if_clients_get_timestamps_but_the_stores_do_n
         assert all(store.node.waits_for() for store in sim.stores)
 
     in_cluster(script)
-
-
-def hold_snapshots(network: SimNetwork, seconds: float) -> None:
-    """Make every snapshot take this long on its way."""
-    deliver = network._deliver_snapshot
-    network._deliver_snapshot = lambda *arguments: network._loop.call_later(seconds, deliver, *arguments)
 
 
 @pytest.mark.long(ci=True)

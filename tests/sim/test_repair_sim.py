@@ -12,8 +12,8 @@ from nokv.errors import PreconditionFailed
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR
 from tests.sim.control.transport import LATE_S_MAX
+from tests.sim.outages import restart
 from tests.sim.seeds import first_found
-from tests.sim.test_outages import restart
 from tests.sim.values import Violation
 
 CI_SEEDS = 10

@@ -11,7 +11,7 @@ from nokv.errors import Indeterminate
 from nokv.server.metrics import flatten
 from tests.sim.cluster.liveness import LivenessSim
 from tests.sim.cluster.status import status
-from tests.sim.test_outages import in_cluster, leaders
+from tests.sim.outages import in_cluster, leaders
 
 
 def leader_of(sim: LivenessSim, key: bytes) -> Any:

@@ -14,6 +14,7 @@ from tests.sim.cluster.mutants import SCRIPTED_MUTANTS
 from tests.sim.cluster.ordered import KEYS, OrderedLoad, as_json
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.mutants import planted
+from tests.sim.late import Late
 from tests.sim.values import Violation
 
 KEY = KEYS[0]
@@ -176,16 +177,6 @@ class Script:
             await self.read_snapshot()
         except AmbiguousTimestamp:
             await self.get("leader")
-
-
-class Late:
-    def __init__(self, oracle):
-        self.oracle = oracle
-
-    async def write_timestamp(self, timeout_s):
-        answer = await self.oracle.write_timestamp(timeout_s)
-        await asyncio.sleep(0.08)
-        return answer
 
 
 def violation(name):

@@ -8,7 +8,7 @@ from nokv.client.hold import Hold
 from nokv.cluster.coordinator import safepoint
 from nokv.errors import FellBehind, PreconditionFailed
 from tests.sim.cluster.stage import play
-from tests.sim.test_outages import restart
+from tests.sim.outages import restart
 
 EVENTS = ["split", "merge", "move", "restart"]
 

@@ -47,7 +47,7 @@ from nokv.errors import (
 from nokv.pb import kv_pb2
 from nokv.rpc.region import Peer, Region, RegionEpoch
 from tests.sim.control.host import VirtualLoop
-from tests.unit.cluster.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.dict_view import DictView
 
 MILLISECOND = 1 << 18
 ACCOUNTS = [b"account-%02d" % number for number in range(12)]

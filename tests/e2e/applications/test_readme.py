@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.applications.examples import program
+
 ROOT = Path(__file__).resolve().parents[3]
 README = (ROOT / "README.md").read_text()
 
@@ -17,13 +19,6 @@ def block(language: str) -> str:
     found = re.findall(rf"^```{language}\n(.*?)^```$", README, re.DOTALL | re.MULTILINE)
     assert found, f"the README has no {language} block"
     return "\n".join(found)
-
-
-def program(folder: Path, name: str, module: str) -> None:
-    """Create an executable `name` in `folder` that runs `module`, whether or not the package is installed."""
-    path = folder / name
-    path.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m {module} "$@"\n')
-    path.chmod(0o755)
 
 
 @pytest.fixture

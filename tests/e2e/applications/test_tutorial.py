@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from nokv.local.cluster import LocalCluster
-from tests.e2e.applications.test_readme import program
+from tests.e2e.applications.examples import program
 from tests.e2e.helpers.commands import ROOT
 
 BLOCKS = re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", (ROOT / "docs/guide/tutorial.md").read_text())

@@ -27,13 +27,13 @@ from nokv.backup.restore import verify
 from nokv.cluster.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
-from tests.e2e.backup.test_backup_s3 import own_settings, proxy, s3, url  # noqa: F401
-from tests.e2e.backup.test_backup_servers import serving
+from tests.e2e.backup.s3_server import own_settings, proxy, s3, url  # noqa: F401
+from tests.e2e.backup.servers import serving
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.following import content, following, hurry, restored, restored_directory, spans
 from tests.support.releases import environment_of
 from tests.support.waiting import until
-from tests.unit.backup.test_follow import Bucket
+from tests.unit.backup.buckets import Bucket
 
 pytestmark = [pytest.mark.long(ci=True), pytest.mark.e2e, pytest.mark.timeout(1800)]
 

@@ -1,6 +1,5 @@
 """Backups beside real processes: a running `nokv etcd` or `nokv redis`, and a backup that gets SIGTERM."""
 
-import contextlib
 import json
 import shutil
 import signal
@@ -14,22 +13,11 @@ import nokv
 from nokv.backup.create import create_from_cluster, create_from_open_directory
 from nokv.backup.restore import restore, verify
 from nokv.gateways.etcd.member.directory import dump_directory
-from nokv.local.cluster import LocalCluster, free_ports
+from nokv.local.cluster import LocalCluster
+from tests.e2e.backup.servers import serving
 from tests.e2e.helpers.commands import ROOT, ok
 
 pytestmark = [pytest.mark.long(ci=True), pytest.mark.e2e, pytest.mark.timeout(600)]
-
-
-@contextlib.contextmanager
-def serving(kind, workdir):
-    (port,) = free_ports(1)
-    words = [sys.executable, "-m", "nokv.cli", kind, "--workdir", workdir, "--addr", f"127.0.0.1:{port}"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE) as server:
-        try:
-            assert any(line.startswith(b"ready") for line in server.stdout)
-            yield port
-        finally:
-            server.terminate()
 
 
 def connect(kind, port):

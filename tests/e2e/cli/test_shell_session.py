@@ -10,14 +10,11 @@ import pytest
 import nokv
 from nokv.local.cluster import LocalCluster
 from scripts.dev.record_shell import BLOCK, PAGE, record, shell_on_data
+from tests.e2e.cli.typing_in import typed
 from tests.e2e.helpers.commands import ok
-from tests.support.terminal import PROMPT, Terminal
+from tests.support.terminal import Terminal
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
-
-
-def typed(text: str) -> list[str]:
-    return re.findall(rf"(?m)^{PROMPT} .*", re.sub(r"store-\d", "store", text))
 
 
 @pytest.mark.long(ci=True)

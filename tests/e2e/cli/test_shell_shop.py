@@ -16,10 +16,10 @@ from nokv.dashboard.client import POLL_S, Watcher
 from nokv.errors import NotSupported
 from scripts.dev.record_shell import BLOCK, PAGE
 from scripts.dev.record_shop import record_shop, shop_cluster
-from tests.e2e.cli.test_shell_session import typed
+from tests.e2e.cli.typing_in import typed
 from tests.e2e.helpers.commands import call, ok
 from tests.support.knobs import knobs
-from tests.unit.cli.test_du import SAMPLED, fill, sizes
+from tests.unit.cli.sized_stores import SAMPLED, fill, sizes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(300)]
 

@@ -29,7 +29,7 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from scripts.demo.stages import Ledger, Writer, verify_entries
-from tests.e2e.cluster.test_splits import KEYS, leader_of, split
+from tests.e2e.cluster.splitting import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import async_until, until, until_resolved
 

@@ -9,19 +9,18 @@ import pytest
 import nokv
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
-from nokv.admin.maintenance.split import split_region
 from nokv.admin.maintenance.truth import read_truth
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from scripts.demo.stages import Ledger, Writer, verify_entries
+from tests.e2e.cluster.splitting import KEYS, leader_of, split
 from tests.e2e.helpers.commands import ok
 from tests.support.admin import AdminClient
 from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
-KEYS = [b"%s/%04d" % (letter.encode(), number) for letter in "abcdefgh" for number in range(60)]
 BORDERS = [b"c/", b"demo-writer/00000100", b"e/0030", b"g/", b"demo-writer/00000300", b"f/", b"b/0015"]
 
 
@@ -33,31 +32,6 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield found
     finally:
         found.stop_all()
-
-
-def leader_of(coordinators: list[str], key: bytes) -> str:
-    """Return the name of the process that leads the key's region."""
-    found: list[str] = []
-
-    def waits_for() -> str:
-        for region in connect_admin(coordinators).run(views.regions)["regions"]:
-            inside = region["start_key"] <= key and (not region["end_key"] or key < region["end_key"])
-            if inside and region["leader"] is not None:
-                found.append(f"store-{region['leader']['store_id']}")
-                return ""
-        return f"the region of {key!r} has no leader"
-
-    until_resolved(waits_for)
-    return found[-1]
-
-
-def split(coordinators: list[str], border: bytes) -> str:
-    """Try to split at `border`. Return the error, or an empty string if a region begins there."""
-    try:
-        connect_admin(coordinators, wait_s=30.0).run(split_region, border)
-    except NoKVError as error:
-        return "" if "begins there already" in str(error) else str(error)
-    return ""
 
 
 @pytest.mark.long(ci=True)

@@ -18,8 +18,8 @@ import nokv
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.status import cluster_status
 from nokv.local.topology import load_scoped
-from tests.e2e.deployment.test_deployment import needs
-from tests.e2e.etcd_clients.test_drop_in import api_server
+from tests.e2e.deployment.examples import needs
+from tests.e2e.etcd_clients.servers import api_server
 from tests.e2e.helpers.commands import ROOT
 from tests.e2e.helpers.containers import Container, network
 from tests.support import waiting

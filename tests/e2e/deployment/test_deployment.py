@@ -6,7 +6,6 @@ import json
 import os
 import re
 import resource
-import shutil
 import signal
 import socket
 import subprocess
@@ -22,15 +21,11 @@ import pytest
 import nokv
 from nokv.local.cluster import free_ports
 from nokv.rpc.certificates import init_ca, issue
+from tests.e2e.deployment.examples import EXAMPLES, needs
 from tests.support import waiting
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 NOKV = [sys.executable, "-m", "nokv.cli"]
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
-
-
-def needs(program: str) -> Any:
-    return pytest.mark.skipif(not shutil.which(program), reason=f"{program} is not installed")
 
 
 @contextmanager

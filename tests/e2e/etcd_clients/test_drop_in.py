@@ -1,14 +1,11 @@
 """`nokv etcd` with etcd's own settings: flags, variables, the YAML file, Debian's unit, and kubeadm's flags."""
 
-import datetime
 import os
 import re
 import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -18,32 +15,15 @@ from nokv.cli.commands.servers.etcd_flags import gather, split_flags
 from nokv.errors import NoKVError
 from nokv.local.cluster import free_ports
 from nokv.pb import etcd_pb2 as pb
-from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.etcd_clients.kubernetes import Kubernetes, until, work_with_objects
+from tests.e2e.etcd_clients.kubernetes import until, work_with_objects
 from tests.e2e.etcd_clients.programs import ask
+from tests.e2e.etcd_clients.servers import api_server, member
 from tests.e2e.helpers.commands import call
 from tests.support.etcd_peer import connected
 
 pytestmark = pytest.mark.e2e
 
 NODE_ADDRESS = "192.0.2.10"
-
-
-@contextmanager
-def member(folder: Path, *flags: str, **variables: str) -> Iterator[None]:
-    """Run a member during the block, which starts once the member listens."""
-    command = [sys.executable, "-m", "nokv.cli", "etcd", *flags]
-    with (
-        open(folder / "etcd.log", "ab") as log,
-        subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=log, cwd=folder, env=os.environ | variables
-        ) as process,
-    ):
-        try:
-            assert process.stdout.readline().startswith(b"ready"), (folder / "etcd.log").read_text()
-            yield
-        finally:
-            process.kill()
 
 
 def test_the_sources_of_settings(tmp_path: Path) -> None:
@@ -98,16 +78,6 @@ def test_a_cluster_grows_and_restarts_with_the_flags_of_etcd(tmp_path: Path) -> 
                 until(lambda: ask(clients[2], "/readyz")[0] == 200, "the new member serves")
                 assert last.Range(pb.RangeRequest(key=b"k"), wait_for_ready=True).count == 1
         assert [one.name for one in first.MemberList(pb.MemberListRequest()).members][:2] == ["b", "c"]
-
-
-@contextmanager
-def api_server(folder: Path, *options: str) -> Iterator[Kubernetes]:
-    now = datetime.datetime.now(datetime.UTC)
-    init_ca(folder / "ca", now=now)
-    issue(folder / "ca", "api", ["127.0.0.1"], now=now)
-    api = Kubernetes(folder, folder / "ca" / "api")
-    with api.apiserver(*options):
-        yield api
 
 
 def check_probes(address: str, *paths: str) -> None:

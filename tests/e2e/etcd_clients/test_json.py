@@ -1,24 +1,14 @@
 """Compares the JSON gateway, and the Lock and Election services behind it, with etcd's."""
 
-import base64
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+from tests.e2e.etcd_clients.contenders import b64, wait_for_contenders
 from tests.e2e.etcd_clients.programs import ask, comparable, sent
 
 pytestmark = pytest.mark.e2e
-
-
-def b64(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
-
-
-def wait_for_contenders(address: str, name: str, count: int) -> None:
-    queue = {"key": b64(f"{name}/"), "range_end": b64(f"{name}0")}
-    while int(ask(address, "/v3/kv/range", queue)[1].get("count", 0)) != count:
-        pass
 
 
 def keys(address: str) -> Iterator[Any]:

@@ -24,8 +24,8 @@ from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import Tls
+from tests.e2e.etcd_clients.contenders import wait_for_contenders
 from tests.e2e.etcd_clients.programs import ask
-from tests.e2e.etcd_clients.test_json import wait_for_contenders
 from tests.support.etcd_peer import OPTIONS, connected
 
 pytestmark = pytest.mark.e2e

@@ -15,9 +15,9 @@ from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.deployment.test_deployment import EXAMPLES, needs
+from tests.e2e.deployment.examples import EXAMPLES, needs
 from tests.e2e.etcd_clients.programs import ask, etcdctl
-from tests.e2e.etcd_clients.test_drop_in import member
+from tests.e2e.etcd_clients.servers import member
 from tests.e2e.helpers.commands import call
 from tests.support.etcd_peer import connected, real_etcd
 from tests.support.waiting import until

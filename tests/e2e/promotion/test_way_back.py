@@ -14,7 +14,7 @@ import pytest
 import nokv
 from nokv.admin.promotion.init import init
 from nokv.local.cluster import LocalCluster
-from tests.e2e.applications.test_readme import program
+from tests.e2e.applications.examples import program
 from tests.e2e.helpers.commands import ROOT, call, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -27,10 +26,11 @@ from nokv.gateways.redis.server.sampling import Sampler, evictable
 from nokv.gateways.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from nokv.local.cluster import LocalCluster
 from tests.counts import sampled
+from tests.e2e.redis_gateway.transport import Transport
 from tests.sim.control.host import VirtualLoop
 from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import async_until, until
-from tests.unit.gateways.redis.test_rows import CountedSteps, command
+from tests.unit.gateways.redis.commands import CountedSteps, command
 from tests.unit.gateways.redis.wire import Wire, request
 
 
@@ -313,26 +313,6 @@ def test_a_cluster_slows_its_writers_down_while_cleaning_lags():
         assert rounds == [32, 32, 32, 104]
 
     VirtualLoop().run(scenario(), 60)
-
-
-class Transport(asyncio.Transport):
-    def __init__(self):
-        super().__init__({"socket": SimpleNamespace(setsockopt=lambda *_: None)})
-        self.lines = []
-
-    def get_write_buffer_size(self):
-        return 0
-
-    def pause_reading(self):
-        pass
-
-    resume_reading = pause_reading
-
-    def is_closing(self):
-        return False
-
-    def write(self, data):
-        self.lines += data.decode().splitlines()
 
 
 def test_writes_wait_only_so_long_for_an_eviction_that_does_not_finish():

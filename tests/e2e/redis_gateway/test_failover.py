@@ -29,8 +29,8 @@ from nokv.gateways.redis.server.peers import Peers
 from nokv.local.cluster import LocalCluster, free_ports
 from tests.e2e.etcd_clients.programs import ask
 from tests.e2e.redis_gateway.celery_app import make_app
-from tests.e2e.redis_gateway.test_eviction import Transport
-from tests.e2e.redis_gateway.test_job_queues import running
+from tests.e2e.redis_gateway.transport import Transport
+from tests.e2e.redis_gateway.workers import running
 from tests.sim.control.host import VirtualLoop
 from tests.support.admin import AdminClient
 from tests.support.waiting import until

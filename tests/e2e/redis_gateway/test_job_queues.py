@@ -22,6 +22,7 @@ from bench.harness.redis_servers import Gateway
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from tests.e2e.redis_gateway.celery_app import make_app
+from tests.e2e.redis_gateway.workers import running
 from tests.support.waiting import until
 from tests.unit.gateways.redis.wire import Wire
 
@@ -81,15 +82,6 @@ def kill_with_clients(gateway):
     with Wire(gateway.port) as wire:
         assert b"connected_clients:1\r" not in wire("INFO clients")
     gateway.kill()
-
-
-@contextlib.contextmanager
-def running(*command, **options):
-    with subprocess.Popen(command, cwd=Path(__file__).parents[3], text=True, **options) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 def test_celery_loses_no_task_with_arguments_of_7_mb(balancer, tmp_path):

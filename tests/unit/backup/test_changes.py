@@ -1,7 +1,6 @@
 """A backup stores the changes since the previous one, and every backup restores to the rows of its moment."""
 
 import random
-import shutil
 
 import pytest
 
@@ -13,21 +12,8 @@ from nokv.backup.create import create_from_database
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
-from nokv.backup.transfer.directory import DirectoryRows
 from tests.counts import count, sampled
-
-
-def rows_of(db):
-    return {name: list(DirectoryRows(db, name).rows()) for name in db.families()}
-
-
-def restored(place, backup):
-    target = place.parent / "restored"
-    restore(place, target, backup.id)
-    with nokv.open(target, read_only=True) as db:
-        found = rows_of(db)
-    shutil.rmtree(target)
-    return found
+from tests.unit.backup.rows import restored, rows_of
 
 
 def change(db, rng):

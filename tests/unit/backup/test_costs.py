@@ -10,7 +10,7 @@ import pytest
 import nokv
 from nokv.backup import changes, create, runs
 from nokv.backup.create import create_from_database
-from tests.unit.backup.test_changes import restored, rows_of
+from tests.unit.backup.rows import restored, rows_of
 
 ROWS = 8000
 BUFFER_BYTES = 600_000  # for reading earlier runs. It does not grow with the data, and is 2 % of a process's memory

@@ -20,7 +20,7 @@ from tests.e2e.helpers.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
 from tests.support.following import content, following, hurry, restored
 from tests.support.releases import PREVIOUS, environment_of
-from tests.unit.backup.test_follow import damage_in_each_way
+from tests.unit.backup.buckets import damage_in_each_way
 
 SECRET = random.Random(1).randbytes(12).hex().encode()
 

@@ -30,6 +30,7 @@ from nokv.errors import Corruption, ModeError, NotFound, NotSupported, Unavailab
 from tests.e2e.helpers.commands import call, ok
 from tests.support.following import content, following, hurry, restored, restored_directory, spans
 from tests.support.waiting import until
+from tests.unit.backup.buckets import Bucket, damage_in_each_way
 
 YEAR_2100_MS = 4_102_444_800_000
 
@@ -49,31 +50,6 @@ def data(tmp_path):
 @pytest.fixture
 def place(tmp_path):
     return tmp_path / "place"
-
-
-class Bucket(FolderStorage):
-    """Counts its requests, and fails them all while it is down."""
-
-    def __init__(self, path):
-        super().__init__(str(path))
-        self.is_down, self.requests = False, []
-
-    def request(self, kind):
-        self.requests.append(kind)
-        if self.is_down:
-            raise Unavailable("the bucket is down")
-
-    def list(self, folder=""):
-        self.request("list")
-        return super().list(folder)
-
-    def read(self, path):
-        self.request("read")
-        return super().read(path)
-
-    def write(self, path, data, *, private):
-        self.request("write")
-        super().write(path, data, private=private)
 
 
 class Gate:
@@ -659,24 +635,6 @@ def test_a_removed_base_is_replaced_and_an_emptied_repository_is_reported(data, 
 
 
 # -- damage -----------------------------------------------------------------------------------------------------------
-def damage_in_each_way(files):
-    """Damage these files in turn, yield a description, and undo it."""
-    for file, other in zip(files, [*files[1:], files[0]], strict=True):
-        intact, others = file.read_bytes(), other.read_bytes()
-        altered = bytearray(intact)
-        altered[len(intact) // 2] ^= 1
-        for how, wrong in {
-            "missing": None,
-            "cut": intact[:-1],
-            "empty": b"",
-            "altered": altered,
-            "swapped": others,
-        }.items():
-            file.unlink()
-            if wrong is not None:
-                file.write_bytes(wrong)
-            yield f"{file.name} is {how}"
-            file.write_bytes(intact)
 
 
 def test_a_damaged_object_fails_verify_and_restore(data, place):

@@ -23,9 +23,9 @@ from nokv.cache.eviction import Census
 from nokv.cache.memoize import leases
 from nokv.engine.options import make_options
 from tests.support.waiting import until
-from tests.unit.cache.test_types import OBJECTS
+from tests.unit.cache.objects import OBJECTS
+from tests.unit.engine.shared.hosts import running
 from tests.unit.engine.shared.processes import ENVIRONMENT
-from tests.unit.engine.shared.test_hosts import running
 
 VALUES = [b"", "é\ud800", -(10**30), 1.5, None, True, [1, (2, b"3")], {"a": {1: {2}}, "": frozenset()}]
 

@@ -4,7 +4,6 @@
 import collections
 import dataclasses
 import datetime as dt
-import enum
 import functools
 import itertools
 import json
@@ -12,12 +11,8 @@ import math
 import pickle
 import sys
 import types
-import uuid
 import zoneinfo
 from decimal import Decimal
-from fractions import Fraction
-from pathlib import Path, PurePosixPath
-from typing import NamedTuple
 
 import msgspec
 import pydantic
@@ -25,19 +20,7 @@ import pytest
 
 import nokv
 from nokv.cache import codec, objects
-
-Colour = enum.Enum("Colour", "RED GREEN")
-Access = enum.IntFlag("Access", "READ WRITE")
-
-
-class Point(NamedTuple):
-    x: int
-    y: object
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Query:
-    year: object
+from tests.unit.cache.objects import OBJECTS, Colour, Point, Query
 
 
 @dataclasses.dataclass
@@ -47,31 +30,6 @@ class Counted:
     def __post_init__(self):
         self.start += 1
         self.doubled = 2 * self.start
-
-
-OBJECTS = [
-    dt.date(2024, 5, 1),
-    dt.datetime(2024, 5, 1),
-    dt.datetime(2024, 10, 27, 2, 30, fold=1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")),
-    dt.datetime(2024, 5, 1, tzinfo=dt.UTC),
-    dt.time(1, 2, 3, 4, dt.timezone(dt.timedelta(hours=-3), "west")),
-    dt.timedelta(-1, 2, 3),
-    Decimal("1.50"),
-    Fraction(1, 3),
-    1 + 2j,
-    uuid.UUID(int=5),
-    Path("a/b"),
-    PurePosixPath("a/b"),
-    Colour.RED,
-    Access.READ | Access.WRITE,
-    Point(1, 2),
-    (1, 2),
-    Query(Point(1, Colour.GREEN)),
-    bytearray(b"a"),
-    collections.OrderedDict(b=1, a=2),
-    collections.Counter("aab"),
-    collections.deque([1], 3),
-]
 
 
 def test_standard_types_are_keys_values_and_arguments(cache):
@@ -94,7 +52,7 @@ def test_a_dataclass_is_restored_without_its_constructor(cache):
 def test_a_class_that_has_changed_or_is_not_loaded_is_a_miss(cache, tmp_path, monkeypatch):
     with nokv.Cache(tmp_path / "kept", size_limit=None) as kept:
         cache["a"] = kept["a"] = Query(1)
-        monkeypatch.setitem(globals(), "Query", Counted)
+        monkeypatch.setattr(f"{Query.__module__}.Query", Counted)
         assert cache.get("a") is None and dict(cache.items()) == {}
         with pytest.raises(nokv.UsageError, match="has changed"):
             kept["a"]

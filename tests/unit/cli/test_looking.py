@@ -17,7 +17,7 @@ from nokv.cli.tree import every_command
 from nokv.engine.tools.explain import Lookup
 from nokv.local import checkup
 from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.applications.test_readme import program
+from tests.e2e.applications.examples import program
 from tests.e2e.helpers.commands import ROOT, call, ok
 
 

@@ -49,7 +49,7 @@ from nokv.pb import (
 )
 from nokv.rpc.region import Peer, Region, RegionEpoch
 from nokv.rpc.region_wire import peer_to_pb, region_to_pb
-from tests.unit.cluster.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.dict_view import DictView
 
 ANSWER_ROWS = 3  # a scan stops early after this many
 

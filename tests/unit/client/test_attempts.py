@@ -12,8 +12,8 @@ from nokv.client.txn import attempts
 from nokv.client.txn.attempts import Attempts
 from nokv.env.waiting import WaitingQueue
 from nokv.errors import Conflict
-from tests.unit.client.test_txn_parts import virtual
-from tests.unit.client.test_txn_requests import Backend
+from tests.unit.client.backend import Backend
+from tests.unit.client.virtual_time import virtual
 
 
 class Caller:

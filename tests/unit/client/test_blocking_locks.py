@@ -25,9 +25,9 @@ from nokv.cluster.mvcc.requests import (
 )
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
+from tests.unit.client.lock_records import lock_record, locked
 from tests.unit.client.scripted_regions import ScriptedRegions
-from tests.unit.client.test_committer import lock_record, locked
-from tests.unit.client.test_txn_parts import now, results, virtual
+from tests.unit.client.virtual_time import now, results, virtual
 
 
 def blocked(start_ts, key=b"k"):

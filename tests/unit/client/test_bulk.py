@@ -14,7 +14,7 @@ from nokv.cluster.keyspace import PLAIN
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, UsageError
 from tests.support.knobs import knobs
 from tests.unit.client.fake_cluster import FakeCluster
-from tests.unit.client.test_txn_parts import virtual
+from tests.unit.client.virtual_time import virtual
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from tests.sim.cluster.stage import play
-from tests.unit.aio.test_cancellation import (
+from tests.unit.aio.cancellation import (
     CLUSTER_CASES,
     at_each_point,
     handle_close,

@@ -9,7 +9,6 @@ from nokv.client.readset import ReadSet
 from nokv.client.txn.commit import TTL_MS, Committer
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.ranges import RangeLocks
-from nokv.cluster.mvcc.locks import KIND_PUT, Lock, encode_lock
 from nokv.cluster.mvcc.requests import (
     CheckKeys,
     CommitAtOnce,
@@ -24,8 +23,9 @@ from nokv.cluster.mvcc.requests import (
 )
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Closed, Conflict, Corruption, Indeterminate, KeyLocked, ReadOnly
+from tests.unit.client.lock_records import locked
 from tests.unit.client.scripted_regions import LOCKED_AT, ScriptedRegions
-from tests.unit.client.test_txn_parts import now, results, virtual
+from tests.unit.client.virtual_time import now, results, virtual
 
 START_TS = 10
 LOST = Indeterminate("the connection broke")
@@ -33,14 +33,6 @@ LOST = Indeterminate("the connection broke")
 
 def done(timestamp):
     return Answer(Outcome.DONE, timestamp)
-
-
-def lock_record(start_ts, ttl_ms=TTL_MS):
-    return encode_lock(Lock(start_ts, b"p", ttl_ms=ttl_ms, min_commit_ts=0, kind=KIND_PUT, value=b""))
-
-
-def locked(key, start_ts):
-    return Answer(Outcome.LOCKED, key=key, lock=lock_record(start_ts))
 
 
 def after(seconds, answer):

@@ -25,20 +25,11 @@ from nokv.cluster.mvcc.requests import (
 from nokv.errors import UsageError
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step, packed_step
+from tests.unit.client.raw_requests import send
 
 NUMBERS = (0, 1, 2**31, 2**32 - 1, 2**62, 2**63 - 1, 2**63, 2**64 - 1)
 LONGEST_WRITTEN, LONGEST_READ = b"1" * WRITE_KEY_MAX, b"1" * 65_536
 KEYS = (b"", b"1", b"2", b"8", LONGEST_WRITTEN)
-
-
-async def send(db, commands, *, write=True, read_ts=0, key_regions=()):
-    """Send a request once, without the checks of the public methods."""
-    sender = db.backend.sender
-    while sender.cache.find(A) is None:  # a refusal has invalidated the route
-        await db.get(A)
-    timestamp = {"seen_ts" if write else "read_ts": read_ts}
-    options = {**timestamp, "key_regions": key_regions, "deadline": sender.deadlines.deadline(None)}
-    return await sender.attempt(sender.cache.find(A), commands, write=write, **options)
 
 
 def any_step(rng, now, kinds):

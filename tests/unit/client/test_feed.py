@@ -34,7 +34,7 @@ from nokv.errors import (
     PreconditionFailed,
     Unavailable,
 )
-from tests.unit.client.test_txn_parts import now, virtual
+from tests.unit.client.virtual_time import now, virtual
 
 TIMEOUT_S = 5
 

@@ -11,7 +11,7 @@ from nokv.cluster.mvcc.requests import LockRanges, StepKind
 from nokv.cluster.raftstore.control import link
 from nokv.errors import Conflict, Indeterminate, KeyLocked, NotFound, PreconditionFailed
 from tests.sim.cluster.stage import play
-from tests.unit.client.test_txn_parts import now, on_a_cluster, results
+from tests.unit.client.virtual_time import now, on_a_cluster, results
 
 refused = partial(pytest.raises, NotFound, match="newest declaration")
 

@@ -12,7 +12,7 @@ from nokv.client.txn.listings import WAITS_S, ChangeLister, expiries_of, read_ex
 from nokv.cluster.mvcc.changes import ChangePage, RawChange, encode_page
 from nokv.errors import KeyLocked, NoKVError, NotSupported, NotTrusted, RetryError, Unavailable, UsageError
 from nokv.pb import admin_pb2
-from tests.unit.client.test_txn_parts import now, results, virtual
+from tests.unit.client.virtual_time import now, results, virtual
 
 PAGE = ChangePage([RawChange(9, b"a", b"", None), RawChange(8, b"b", b"", None)], b"m", 9)
 

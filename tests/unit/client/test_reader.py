@@ -9,9 +9,9 @@ from nokv.client.hold import Hold
 from nokv.client.txn.reads import Reader, Tail
 from nokv.cluster.keyspace import AREA_END, Keyspace, in_area
 from nokv.errors import Corruption, KeyLocked
+from tests.unit.client.lock_records import lock_record
 from tests.unit.client.scripted_regions import ScriptedRegions
-from tests.unit.client.test_committer import lock_record
-from tests.unit.client.test_txn_parts import now, results, virtual
+from tests.unit.client.virtual_time import now, results, virtual
 
 KEYS = [b"a", b"b", b"c", b"g", b"h", b"n", b"x"]
 REVERSE, KEYS_ONLY, FAMILIES = 1, 2, 16  # flags of a scan

@@ -8,7 +8,7 @@ from nokv._ext.cluster.command import PackedPairs, pack_results
 from nokv.cluster.mvcc.requests import StepKind, encode_answer
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Conflict, Corruption, InvariantError
-from tests.unit.client.test_txn_parts import on_a_cluster
+from tests.unit.client.virtual_time import on_a_cluster
 
 
 def answering(packed):

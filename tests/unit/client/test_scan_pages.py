@@ -1,69 +1,19 @@
 """The requests, the results and the ends of scans and iterators. The stores are a sorted list, in virtual time."""
 
-import asyncio
-
 import pytest
 
 from nokv.client.backend import Scan
 from nokv.client.hold import Hold
 from nokv.client.readset import ReadSet
-from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn import iterator
 from nokv.client.txn.pages import FIRST_ROWS, FIRST_ROWS_MIN, REQUEST_ROWS_MAX, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
-from nokv.cluster.keyspace import PLAIN, RESERVED, Catalog
+from nokv.cluster.keyspace import PLAIN, RESERVED
 from nokv.errors import Closed, Forked, Unavailable, UsageError
-from tests.unit.client.test_txn_parts import virtual
-
-
-class Stores:
-    """The part of a backend that scans use. A value is "=" and its key. `scans` has every scan that began."""
-
-    plain = PLAIN
-    pacing = None
-
-    def __init__(self, keys, page_size=2):
-        self.deadlines = Deadlines(5, lambda _: 0, (), "")
-        self.orders_calls = True
-        self.unfixed, self.family_names, self.families, self.expiring = {}, {}, Catalog(), {}
-        self.keys, self.page_size, self.scans, self.errors = sorted(keys), page_size, [], []
-        self.holds = self.lookups = self.pages_sent = 0
-        self.answers_at_once, self.first_rows = False, {}
-
-    def keep(self, hold):
-        pass
-
-    async def hold(self, deadline):
-        self.holds += 1
-        return Hold(7)
-
-    async def catalog(self, read_ts, deadline):
-        self.lookups += 1
-        return self.families
-
-    async def expiries(self, low, high, hold, deadline):
-        return {key: at for key, at in self.expiring.items() if low <= key < high}
-
-    def _pairs(self, scan):
-        keys = [key for key in self.keys if scan.low <= key and (not scan.high or key < scan.high)]
-        return [(key, b"=" + key) for key in keys[:: -1 if scan.reverse else 1][: scan.limit]]
-
-    async def scan_newest(self, scan, deadline, rows_max):
-        self.scans.append(scan)
-        return self._pairs(scan) if self.answers_at_once else None
-
-    async def pages(self, scan, hold, timeout_s):
-        self.scans.append(scan)
-        pairs = self._pairs(scan)
-        yield []  # the first region has no keys
-        for at in range(0, len(pairs), self.page_size):
-            await asyncio.sleep(0.001)
-            if self.errors:
-                raise self.errors.pop()
-            self.pages_sent += 1
-            yield pairs[at : at + self.page_size]
+from tests.unit.client.scanned_stores import Stores, numbered
+from tests.unit.client.virtual_time import virtual
 
 
 def snapshot_of(stores):
@@ -79,10 +29,6 @@ def scan_of(stores, keys=(b"", None), *, reverse=False, limit=None, grows=False,
 
 async def keys_of(scan):
     return [key async for key, _ in scan]
-
-
-def numbered(count):
-    return [b"%05d" % number for number in range(count)]
 
 
 # -- scans ------------------------------------------------------------------------------------------------------------

@@ -20,27 +20,7 @@ from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.cluster.keyspace import Keyspace
 from nokv.env.waiting import TURN_S
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
-from tests.sim.cluster.transcript import transcribe
-from tests.sim.control.host import VirtualLoop
-
-
-def virtual(test):
-    """Run a coroutine function as a test in virtual time."""
-    return lambda: VirtualLoop().run(test(), 600)
-
-
-def on_a_cluster(script):
-    return lambda: transcribe(script) and None
-
-
-def now():
-    return asyncio.get_running_loop().time()
-
-
-async def results(*calls):
-    """Return the result of each call, or the class of its error."""
-    found = await asyncio.gather(*calls, return_exceptions=True)
-    return [type(one) if isinstance(one, BaseException) else one for one in found]
+from tests.unit.client.virtual_time import now, on_a_cluster, results, virtual
 
 
 class Coordinator:

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 import nokv
 from tests.counts import count
-from tests.unit.compat.test_order import IN_MEMORY
+from tests.unit.compat.orders import IN_MEMORY
 
 KEYS, VALUES = st.binary(max_size=2), st.binary(max_size=3)
 PAIRS = st.dictionaries(KEYS, VALUES, max_size=5)

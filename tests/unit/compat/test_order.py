@@ -4,8 +4,6 @@
 """
 
 import functools
-import itertools
-import os
 import random
 import tempfile
 import threading
@@ -24,44 +22,11 @@ import nokv.compat.plyvel as plyvel
 from nokv.compat import order
 from nokv.errors import Corruption, NotSupported
 from tests.counts import count
-
-Compare = Callable[[bytes, bytes], int]
-
-
-def by(form: Callable[[bytes], Any]) -> Compare:
-    def compare(a: bytes, b: bytes) -> int:
-        x, y = form(a), form(b)
-        return int(x > y) - int(x < y)
-
-    return compare
-
-
-def numeric(key: bytes) -> tuple[int, bytes]:
-    digits = key.lstrip(b"0") if key.isdigit() else b""
-    return (int(digits or b"0"), b"") if key.isdigit() else (-1, key)
-
-
-ORDERS: dict[str, Compare] = {
-    "reverse": lambda a, b: (a < b) - (a > b),
-    "any case": by(bytes.lower),
-    "numeric": by(numeric),
-    "short first": by(lambda key: (len(key), key)),
-}
+from tests.unit.compat.orders import IN_MEMORY, KEYS, ORDERS, Compare, check, converging
 
 
 def open_db(path: Path, name: str = "numeric") -> Any:
     return plyvel.DB(str(path), create_if_missing=True, comparator=ORDERS[name], comparator_name=name.encode())
-
-
-def check(db: Any, compare: Compare) -> list[tuple[bytes, bytes]]:
-    """Check the invariants of the layout (docs/internals/formats/order.md), and return the pairs."""
-    family = db._db.family(order.FAMILY)
-    entries = [order.decode_entry(key, value) for key, value in family.scan(order.LABELS, order.VALUES)]
-    values = {int.from_bytes(key[1:]): value for key, value in family.scan(order.VALUES)}
-    assert all(compare(a.key, b.key) < 0 for a, b in itertools.pairwise(entries))
-    assert sorted(entry.number for entry in entries) == sorted(values)
-    assert list(db._db.scan()) == []
-    return [(entry.key, values[entry.number]) for entry in entries]
 
 
 # -- against a sorted list --------------------------------------------------------------------------------------------
@@ -100,11 +65,7 @@ class Model:
         return found
 
 
-KEYS = st.binary(max_size=3) | st.sampled_from([b"a", b"A", b"b", b"B", b"7", b"07", b"10", b"9", b"aB", b"Ab"])
 OPERATIONS = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), max_size=12)
-
-
-IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # hundreds of directories: no waiting for the disk
 
 
 class OrderModel(RuleBasedStateMachine):
@@ -214,8 +175,6 @@ TestOrderModel.settings = settings(
 
 
 # -- adversaries ------------------------------------------------------------------------------------------------------
-def converging(total: int) -> list[int]:
-    return [i // 2 if i % 2 == 0 else total - 1 - i // 2 for i in range(total)]
 
 
 PATTERNS: dict[str, Callable[[int], list[int]]] = {

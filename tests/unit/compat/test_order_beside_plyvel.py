@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 import nokv.compat.plyvel as ours
 from nokv.compat import order
 from tests.counts import count
-from tests.unit.compat.test_order import IN_MEMORY, KEYS, ORDERS
+from tests.unit.compat.orders import IN_MEMORY, KEYS, ORDERS
 
 plyvel = pytest.importorskip("plyvel")
 PAIRS = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), max_size=8)

@@ -20,14 +20,25 @@ from threading import Event, Thread
 import pytest
 
 import nokv
-from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv._ext.sst.residency import NotInMemory
 from nokv.engine.opening import open_frozen
 from nokv.env.platform import LINUX
 from tests.support.knobs import knobs
 from tests.support.slow_file import slow_file
+from tests.unit.engine import cold_reads
+from tests.unit.engine.cold_reads import (
+    DATA,
+    KEYS,
+    PIECE_BYTES,
+    READS,
+    address_of,
+    bytes_read_by,
+    evict,
+    linux,
+    outcome_without_waiting,
+)
 
-DATA = {b"%05d" % number: Random(number).randbytes(500) for number in range(8000)}
-KEYS = list(DATA)
+cold = cold_reads.cold
 
 
 @pytest.fixture(autouse=True, params=["page cache", "page table"])
@@ -43,13 +54,6 @@ def db(tmp_path):
         db.put_many(DATA)
         db.compact()
         yield db
-
-
-def outcome_without_waiting(read):
-    try:
-        return without_waiting(read)
-    except NotInMemory:
-        return NotInMemory
 
 
 @pytest.mark.long(ci=True)
@@ -125,24 +129,6 @@ def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing
     assert resource.getrusage(resource.RUSAGE_SELF).ru_majflt - before < 300  # of 1,000 pages
 
 
-linux = pytest.mark.skipif(not LINUX, reason="counts the bytes that Linux reads from the disk")
-PIECE_BYTES = 512 << 10
-
-
-def address_of(path: Path) -> int:
-    line = next(line for line in Path("/proc/self/maps").read_text().splitlines() if line.endswith(str(path.resolve())))
-    return int(line.partition("-")[0], 16)
-
-
-def evict(directory: Path, size: int, pattern: str = "*.sst") -> None:
-    """Drop the first `size` bytes of the only matching file from memory, although it is mapped."""
-    (path,) = directory.glob(pattern)
-    start = address_of(path)
-    assert ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_DONTNEED) == 0
-    with path.open("rb") as file:
-        os.posix_fadvise(file.fileno(), 0, size, os.POSIX_FADV_DONTNEED)
-
-
 def resident_pages(directory: Path, size: int) -> int:
     """Return how many pages of the first `size` bytes of the only table are in memory.
 
@@ -152,34 +138,6 @@ def resident_pages(directory: Path, size: int) -> int:
     flags = ctypes.create_string_buffer(size // mmap.PAGESIZE)
     assert ctypes.CDLL(None).mincore(ctypes.c_void_p(address_of(path)), ctypes.c_size_t(size), flags) == 0
     return sum(flag & 1 for flag in flags.raw)
-
-
-def bytes_read_by(reads: Iterable[object]) -> int:
-    before = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
-    assert all(reads)
-    return 512 * (resource.getrusage(resource.RUSAGE_THREAD).ru_inblock - before)
-
-
-@pytest.fixture
-def cold(tmp_path, request):
-    """A store of one table, whose first six pieces are not in memory. They hold more than 6,000 keys."""
-    options = {"compression": "none", "table_format": getattr(request, "param", 4), "compressed_block_bytes": 8192}
-    options["block_cache_bytes"] = 0
-    with nokv.open(tmp_path, **options) as db:
-        db.put_many(DATA)
-        db.compact()
-    with nokv.open(tmp_path, **options) as db:
-        db.verify()  # reads the filter and the index
-        evict(tmp_path, 6 * PIECE_BYTES)
-        yield db
-
-
-READS = {
-    "get": lambda db, key: db.get(key) == DATA[key],
-    "get_many": lambda db, key: db.get_many([key]) == [DATA[key]],
-    "scan": lambda db, key: next(db.scan(key, limit=3)) == (key, DATA[key]),
-    "reverse scan": lambda db, key: next(db.scan(end=key + b"\0", limit=3, reverse=True)) == (key, DATA[key]),
-}
 
 
 @pytest.mark.sample(4)

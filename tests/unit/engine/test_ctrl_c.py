@@ -19,10 +19,9 @@ import pytest
 
 import nokv
 from nokv.env.files import OsFiles
+from tests.unit.engine.ctrl_c import ROOT, ROWS, press_ctrl_c
 
-ROOT = Path(__file__).resolve().parents[3]
 SEED = 12
-ROWS = {b"k%03d" % i: b"v%d" % i * 20 for i in range(200)}
 OPERATIONS = (
     "create",
     "open_log",
@@ -35,12 +34,6 @@ OPERATIONS = (
     "makedirs",
     "map_file",
 )
-
-
-def press_ctrl_c() -> None:
-    """Send SIGINT to the main thread, as a terminal does."""
-    assert threading.main_thread().ident is not None
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
 
 def interrupting(base: Any) -> Any:

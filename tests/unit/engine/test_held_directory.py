@@ -17,7 +17,7 @@ import nokv
 from nokv.env.files import OsFiles, hold
 from nokv.env.platform import LINUX
 from tests.support.fakes.faults import FaultFiles
-from tests.unit.engine.test_processes import run
+from tests.unit.engine.programs import run
 
 BUSY = {"write_buffer_bytes": 1 << 16, "wal_segment_bytes": 1 << 16}  # creates many files quickly
 

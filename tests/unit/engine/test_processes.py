@@ -1,29 +1,12 @@
 """Databases across forks, interpreter exit and a missing close."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import nokv
 from tests.support.fakes.executor import StepExecutor
-from tests.support.sanitizer import without_leaks
-
-ROOT = Path(__file__).resolve().parents[3]
-
-
-def run(program: str, path: Path) -> subprocess.CompletedProcess[str]:
-    """Run a program, ignoring Python's warning about forking with threads, which these tests do on purpose."""
-    environment = {**without_leaks(), "PYTHONPATH": str(ROOT)}
-    return subprocess.run(
-        [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, str(path)],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+from tests.unit.engine.programs import run
 
 
 def test_a_write_at_exit_is_kept_though_no_thread_can_be_had(tmp_path: Path) -> None:

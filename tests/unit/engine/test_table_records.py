@@ -16,7 +16,6 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import Store
 from nokv._ext.sst.blockcache import BlockCache
-from nokv._ext.sst.dictionary import Sample
 from nokv._ext.sst.packqueue import PackQueue
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
@@ -26,19 +25,8 @@ from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
-from tests.unit.engine.test_table import ENTRIES, KEYS, MemoryFile, backward, build, check_reads, forward, opened
-
-WORDS = [random.Random(n).randbytes(2 + n % 5).hex().encode() for n in range(200)]
-
-
-def text(rng, words=12, vocabulary=WORDS):
-    return b" ".join(rng.choices(vocabulary, k=words))
-
-
-def trained(values):
-    sample = Sample(1 << 20)
-    sample.take_evenly(opened(build([(b"\0%06d" % n, 1, 1, v) for n, v in enumerate(values)])).cursor(), 1, 1 << 20)
-    return sample.train()
+from tests.unit.engine.tables import ENTRIES, KEYS, MemoryFile, backward, build, check_reads, forward, opened
+from tests.unit.engine.text_tables import WORDS, read_all, tables_of, text, trained
 
 
 def records(entries, codec="lz4", **options):
@@ -122,24 +110,6 @@ def test_values_of_every_shape_come_back(dictionary):
     table = opened(bytes(file.data))
     assert forward(table.cursor()) == entries
     assert [table.get(key) for key, *_ in entries] == [entry[2:] for entry in entries]
-
-
-def read_all(data, entries):
-    """Return True if every read succeeds. A read that succeeds must be right."""
-    try:
-        table = opened(data)
-    except Corruption:
-        return False
-    reads = [(lambda: forward(table.cursor()), entries), (lambda: backward(table.cursor()), entries[::-1])]
-    reads += [(lambda e=e: table.get(e[0], e[1]), e[2:]) for e in entries]
-    failed = 0
-    for read, expected in reads:
-        try:
-            assert read() == expected
-        except Corruption as error:
-            assert error.path == "t.sst" and 0 <= error.offset < len(data)
-            failed += 1
-    return not failed
 
 
 def test_every_flipped_bit_is_found_and_none_changes_an_answer(sample, dictionary):
@@ -261,8 +231,6 @@ def test_a_table_is_the_same_whichever_values_a_writer_has_packed(dictionary):
 
 
 # -- in a database ----------------------------------------------------------------------------------------------------
-def tables_of(db):
-    return [table for level in db._view.version.levels for table in level]
 
 
 def fill(db, model, rng, vocabulary=WORDS, count=800):

@@ -14,8 +14,8 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv.errors import Corruption
 from tests.support.knobs import knobs
-from tests.unit.engine.test_table import check_reads
-from tests.unit.engine.test_table_encodings import small_entries, table
+from tests.unit.engine.small_tables import small_entries, table
+from tests.unit.engine.tables import check_reads
 
 GETS_BEFORE_INDEX = "_ext.sst.pointread.GETS_BEFORE_INDEX"
 COUNTERS = [(b"\0%05d" % number, 0, 1, b"%d" % number) for number in range(500)]

@@ -21,7 +21,7 @@ from nokv.backup.background import in_background
 from nokv.cli import compaction
 from nokv.env.threads import ShieldedThread
 from nokv_shell.runner import run_interruptibly
-from tests.unit.engine.test_ctrl_c import ROOT, ROWS, press_ctrl_c
+from tests.unit.engine.ctrl_c import ROOT, ROWS, press_ctrl_c
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import pytest
 from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
 from nokv.rpc.http2.server import Server
 from nokv.rpc.tls import Tls
-from tests.unit.rpc.test_http2 import MESSAGE_BYTES_MAX, OPTIONS, Service
+from tests.unit.rpc.service import MESSAGE_BYTES_MAX, OPTIONS, Service
 
 Dial = Callable[[], BlockingStream]
 

@@ -4,22 +4,23 @@ import struct
 
 import pytest
 
-from nokv.rpc.http2.core import PREFACE, Core, ErrorCode, encode_headers
+from nokv.rpc.http2.core import Core, ErrorCode, encode_headers
 from tests.fuzz.http2_parsers import MESSAGE_BYTES_MAX, REQUEST, client, server
+from tests.unit.rpc.frames import (
+    CONTINUATION,
+    DATA,
+    GOAWAY,
+    HEADERS,
+    PING,
+    PUSH,
+    RESET,
+    SETTINGS,
+    WINDOW,
+    frame,
+    settings_received,
+)
 
-DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 FRAME_BYTES = 64 << 10
-
-
-def frame(kind: int, flags: int, number: int, payload: bytes = b"") -> bytes:
-    return struct.pack(">I", len(payload))[1:] + bytes((kind, flags)) + struct.pack(">I", number) + payload
-
-
-def settings_received() -> tuple[Core, list]:
-    side, heard = server()
-    side.receive(PREFACE + frame(SETTINGS, 0, 0))
-    side.take()
-    return side, heard
 
 
 def ends_with(side: Core) -> ErrorCode:

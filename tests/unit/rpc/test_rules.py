@@ -30,7 +30,7 @@ from nokv.rpc.http2.web import Response, Site
 from nokv.rpc.limits import RESERVED_CONNECTIONS, Limits
 from nokv.rpc.server import open_server
 from tests.fuzz.http2_parsers import MESSAGE_BYTES_MAX, REQUEST
-from tests.unit.rpc.test_http2_core import DATA, GOAWAY, HEADERS, PING, RESET, SETTINGS, frame, settings_received
+from tests.unit.rpc.frames import DATA, GOAWAY, HEADERS, PING, RESET, SETTINGS, frame, settings_received
 
 ECHO, CHAT, HOLD, VITAL = "/t.T/Echo", "/t.T/Chat", "/t.T/Hold", "/nokv.v1.RaftTransport/Step"
 HELLO = frame(SETTINGS, 0, 0)

@@ -11,7 +11,7 @@ from nokv.rpc.http2 import connection as connection_module
 from nokv.rpc.http2.core import PREFACE
 from nokv.rpc.http2.server import Server, UnaryCall
 from nokv.rpc.http2.status import StatusCode
-from tests.unit.rpc.test_http2_core import PING, SETTINGS, frame
+from tests.unit.rpc.frames import PING, SETTINGS, frame
 
 PATH = "/test.Test/Echo"
 

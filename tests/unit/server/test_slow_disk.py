@@ -36,12 +36,13 @@ from nokv.server import cold_reads
 from tests.support.etcd_peer import connected
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
-from tests.unit.cluster.raftstore import test_node, test_queue
-from tests.unit.gateways.etcd import test_core
+from tests.unit.cluster.raftstore import node_cluster
+from tests.unit.cluster.raftstore.leader import DONE, NOW, Leader, outcomes
+from tests.unit.gateways.etcd import member_storage
 from tests.unit.gateways.redis.wire import Wire
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
-cluster = test_node.cluster
+cluster = node_cluster.cluster
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +94,7 @@ def rewrite(db):
 
 # -- a store of a cluster ---------------------------------------------------------------------------------------------
 async def test_a_store_serves_and_leads_while_a_read_waits(cluster, disk):
-    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    node_cluster.seed(cluster.directory / "store-1", node_cluster.PLAIN)
     first = await cluster.start(1)
     await cluster.leads(1)
     await cluster.start(2)
@@ -112,7 +113,7 @@ async def test_a_store_serves_and_leads_while_a_read_waits(cluster, disk):
 
 
 async def test_a_store_leads_while_the_last_entry_of_a_batch_waits(cluster, disk):
-    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    node_cluster.seed(cluster.directory / "store-1", node_cluster.PLAIN)
     first = await cluster.start(1)
     await cluster.leads(1)
     client, peer = cluster.clients[1], first.store.router.hosted(1)
@@ -129,7 +130,7 @@ async def test_a_store_leads_while_the_last_entry_of_a_batch_waits(cluster, disk
 
 
 async def test_a_store_serves_and_leads_while_an_entry_waits(cluster, disk):
-    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    node_cluster.seed(cluster.directory / "store-1", node_cluster.PLAIN)
     first = await cluster.start(1)
     await cluster.leads(1)
     client, peer = cluster.clients[1], first.store.router.hosted(1)
@@ -152,7 +153,7 @@ async def test_a_store_serves_and_leads_while_an_entry_waits(cluster, disk):
 @pytest.fixture
 def leader(tmp_path):
     with nokv.open(tmp_path) as db:
-        leader = test_queue.Leader(db)
+        leader = Leader(db)
         leader.put(b"a", b"b")
         leader.settle()
         rewrite(db)
@@ -213,13 +214,13 @@ def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
 
 
 def test_only_writes_of_the_same_key_wait_for_a_step_that_needs_the_disk(leader):
-    step = leader.step(StepKind.COMMIT_AT_ONCE, test_queue.NOW + 10, b"a", value=b"step")
+    step = leader.step(StepKind.COMMIT_AT_ONCE, NOW + 10, b"a", value=b"step")
     same, other = leader.put(b"a", value=b"put"), leader.put(b"b")
     leader.settle()
-    assert test_queue.outcomes(step, same, other) == [None, None, test_queue.DONE]
+    assert outcomes(step, same, other) == [None, None, DONE]
     wakes = leader.wakes
     finish_load(leader)
-    assert test_queue.outcomes(step, same) == [Outcome.DONE, test_queue.DONE] and leader.wakes > wakes
+    assert outcomes(step, same) == [Outcome.DONE, DONE] and leader.wakes > wakes
     assert leader.applier.reader.get(b"a") == b"put"
 
 
@@ -319,9 +320,9 @@ def test_an_etcd_command_that_is_interrupted_at_any_read_leaves_the_same_rows(tm
         delete = {"request_delete_range": {"key": key, "range_end": b"9", "prev_kv": True}}
         return random.choice(
             [
-                test_core.put(key, key, lease=lease, prev_kv=True),
-                test_core.txn(*many, {"request_range": test_core.ALL}),
-                test_core.txn({"request_put": {"key": b"!", "lease": lease}}, delete),
+                member_storage.put(key, key, lease=lease, prev_kv=True),
+                member_storage.txn(*many, {"request_range": member_storage.ALL}),
+                member_storage.txn({"request_put": {"key": b"!", "lease": lease}}, delete),
                 (random.choice([Op.GRANT, Op.REVOKE]), arguments(1, 100)),
             ]
         )
@@ -333,8 +334,8 @@ def test_an_etcd_command_that_is_interrupted_at_any_read_leaves_the_same_rows(tm
         return cold.directory.db.get(row)
 
     with (
-        closing(test_core.MemberStorage(tmp_path / "a")) as warm,
-        closing(test_core.MemberStorage(tmp_path / "b")) as cold,
+        closing(member_storage.MemberStorage(tmp_path / "a")) as warm,
+        closing(member_storage.MemberStorage(tmp_path / "b")) as cold,
     ):
         cold.machine.rows.source, misses = SimpleNamespace(get=get, scan=cold.directory.db.scan), []
         for _ in range(20):

@@ -16,8 +16,8 @@ from nokv.cli.tree import context_of, every_command
 from nokv.errors import NoKVError, NotFound
 from nokv_shell.opening import open_target
 from tests.e2e.helpers.commands import call, ok
-from tests.unit.shell.test_families import script
-from tests.unit.shell.test_session import offered
+from tests.unit.shell.scripts import script
+from tests.unit.shell.session import offered
 
 __all__ = ["script"]
 

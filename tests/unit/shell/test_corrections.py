@@ -24,8 +24,8 @@ from nokv.cli.neighbours import Neighbours
 from nokv.cluster.keytext import parse_typed
 from nokv.errors import PreconditionFailed, Unavailable, UsageError
 from tests.e2e.helpers.commands import call, ok
-from tests.unit.shell.test_families import AT, NUMBER, prompt, script
-from tests.unit.shell.test_session import stored
+from tests.unit.shell.scripts import AT, NUMBER, prompt, script
+from tests.unit.shell.session import stored
 
 __all__ = ["prompt", "script"]
 

@@ -11,11 +11,14 @@ from nokv.engine.watch import watch_read_only
 from nokv.errors import Conflict, NotFound, ReadOnly, UsageError
 from nokv_shell.script import run_lines
 from tests.e2e.helpers.commands import call, ok
-from tests.unit.shell.test_session import Shell, offered, stored
+from tests.unit.shell import scripts
+from tests.unit.shell.scripts import AT, NUMBER
+from tests.unit.shell.session import offered, stored
 
-NUMBER = UUID("6f1c1f0e-3a52-4b0e-9d55-0c2f6f0a7a11")
+prompt = scripts.prompt
+script = scripts.script
+
 ADA = f'("ada", UUID("{NUMBER}"))'
-AT = ("--db", "data")
 
 
 @pytest.fixture(autouse=True)
@@ -26,21 +29,6 @@ def data(tmp_path, monkeypatch):
         db.family("orders", create=True).typed(key=UUID, value=str)[NUMBER] = "tea"
         index = db.family("index", create=True).typed(key=(str, UUID), value=int)
         index.put_many({("ada", NUMBER): 450, ("adam", NUMBER): 1})
-
-
-@pytest.fixture
-def script():
-    shell = Shell()
-    shell("\\writemode on")
-    yield shell
-    shell.session.close()
-
-
-@pytest.fixture
-def prompt(script):
-    script("\\set pager off")
-    script.session.terminal = script.session.interactive = True
-    return script
 
 
 def test_families_are_listed_and_named_in_hints():

@@ -28,7 +28,7 @@ from nokv.errors import NoKVError, UsageError
 from nokv_shell.grammar import takes_bytes
 from tests.e2e.helpers.commands import call
 from tests.support.addresses import free_addresses
-from tests.unit.shell.test_session import PIECES, Shell
+from tests.unit.shell.session import PIECES, Shell
 
 ROUTES = ("prompt", "script", "nokv")
 NAMES = st.sampled_from(["sam", "amy", "amanda", "am", "a b", "s", "text", "hex", "*", "é\n", "int(5)", "(1,2)"])

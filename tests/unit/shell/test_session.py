@@ -14,8 +14,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from prompt_toolkit.application import create_app_session
-from prompt_toolkit.completion import CompleteEvent
-from prompt_toolkit.document import Document
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
@@ -29,27 +27,14 @@ from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv_shell.commands import OWN, all_commands
-from nokv_shell.completer import ShellCompleter
 from nokv_shell.grammar import parse
 from nokv_shell.lexer import NoKVLexer
 from nokv_shell.lookup import Lookup
-from nokv_shell.opening import open_target
 from nokv_shell.runner import run_interruptibly
 from nokv_shell.script import run_lines
-from nokv_shell.session import Session
 from nokv_shell.sinks import Sink
 from nokv_shell.terminal import history_path, interact, open_history
-
-
-class Shell:
-    def __init__(self) -> None:
-        self.printed: list[str] = []
-        self.session = Session(open_target("data"), self.printed.append)
-
-    def __call__(self, line: str) -> str:
-        self.printed.clear()
-        self.session.run(line)
-        return "".join(self.printed)
+from tests.unit.shell.session import PIECES, Shell, offered, stored
 
 
 @pytest.fixture
@@ -64,12 +49,6 @@ def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
     made.session.close()
 
 
-def stored() -> dict[bytes, bytes]:
-    with nokv.open("data", read_only=True) as db:
-        return dict(db.scan())
-
-
-PIECES = [*"[]{}\"'|>@-, 1:#\\", "hex:", "b64:", "text:", "typed:", "(1)", "0x", "ab", "AP8=", '{"a": 1}']
 BYTES = st.binary(max_size=40) | st.lists(st.sampled_from(PIECES), max_size=4).map(
     lambda parts: "".join(parts).encode()
 )
@@ -381,11 +360,6 @@ def test_a_slow_target_holds_no_key() -> None:
     goes.set()
     assert came.wait(10)
     assert lookup("user:", dict) == {"user:1": ""}
-
-
-def offered(shell: Shell, text: str) -> list[str]:
-    completer = ShellCompleter(shell.session, lambda _question, ask: ask())
-    return [c.text for c in completer.get_completions(Document(text), CompleteEvent())]
 
 
 def test_completion_offers_commands_options_and_keys(shell: Shell) -> None:

@@ -17,7 +17,7 @@ from nokv.errors import DeadlineExceeded, PreconditionFailed
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.rpc.region import EPOCH_JUMP, Region, RegionEpoch
 from tests.support.admin import FakeAdminClock
-from tests.unit.cluster.coordinator.test_replicas import region_of
+from tests.unit.cluster.coordinator.placement_world import region_of
 
 MB = 1_000_000
 SIZE = 100 * MB

@@ -10,7 +10,7 @@ from nokv.cluster.coordinator.placement import Candidate
 from nokv.cluster.coordinator.repairs import ReplicaCount, wanted_replicas
 from nokv.cluster.raftstore.plans import membership
 from nokv.rpc.region import Peer, Region
-from tests.unit.cluster.coordinator.test_replicas import region_of
+from tests.unit.cluster.coordinator.placement_world import region_of
 
 SUBSETS = [frozenset(one) for size in range(1, 6) for one in combinations(range(1, 7), size)]
 MEMBERS = ["1", "1 2", "1 2 3", "1 2 3 4l", "1 2 3 4", "1 2 3 4 5"]

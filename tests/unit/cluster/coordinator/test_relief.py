@@ -11,7 +11,7 @@ from nokv.cluster.raftstore.hosting.loads import rate_to_report
 from nokv.rpc.region import Region
 from tests import counts
 from tests.counts import sampled
-from tests.unit.cluster.coordinator.test_replicas import MB, PlacementWorld
+from tests.unit.cluster.coordinator.placement_world import MB, PlacementWorld
 
 CAPACITY = 10_000
 """The operations per second of a store that does nothing but lead."""

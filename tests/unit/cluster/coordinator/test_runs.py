@@ -10,7 +10,7 @@ from nokv.cluster.control import StoreReport
 from nokv.cluster.coordinator.scheduler import Operation
 from nokv.cluster.raftstore.plans.split import RegionSplit
 from nokv.rpc.region import PART_BYTES, Region
-from tests.unit.cluster.coordinator.test_replicas import PlacementWorld
+from tests.unit.cluster.coordinator.placement_world import PlacementWorld
 
 GB = 1 << 30
 

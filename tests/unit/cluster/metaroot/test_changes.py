@@ -26,7 +26,7 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.state import RootState, fold
 from nokv.errors import EpochNotMatch, NoKVError, PreconditionFailed, UsageError
 from nokv.rpc.region import Peer, Region, RegionEpoch, RegionState
-from tests.unit.cluster.metaroot.test_state import P1, P2, P3, WHOLE, WITH_P2, WITH_P3, Log, log
+from tests.unit.cluster.metaroot.logs import P1, P2, P3, WHOLE, WITH_P2, WITH_P3, Log, log
 
 __all__ = ["log"]  # the fixture
 

@@ -16,8 +16,8 @@ from nokv.cluster.metaroot.events import LeaseGranted
 from nokv.cluster.metaroot.state import fold
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, Locked, ModeError, NotFound
+from tests.unit.cluster.metaroot.directories import flip, store
 from tests.unit.cluster.metaroot.harness import Roots, eventually
-from tests.unit.cluster.metaroot.test_server import flip, store
 
 
 def digest(directory: Path) -> dict[str, str]:

@@ -8,7 +8,7 @@ from nokv.cluster.metaroot import events
 from nokv.cluster.metaroot.state import Incarnation, fold
 from nokv.cluster.metaroot.wire import RootBatch, decode_batch, encode_batch, state_from_pb, state_to_pb
 from nokv.errors import MemberRefused, PreconditionFailed
-from tests.unit.cluster.metaroot.test_state import P1, P2, S1, S2, WHOLE, WITH_P2, Log
+from tests.unit.cluster.metaroot.logs import P1, P2, S1, S2, WHOLE, WITH_P2, Log
 
 ENABLE = events.ClusterNamed("c", format_v4=True)
 NEW_EVENTS = [

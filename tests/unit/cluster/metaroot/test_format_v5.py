@@ -8,7 +8,7 @@ from nokv.cluster.raftstore.plans.merge import after_merge
 from nokv.cluster.raftstore.plans.split import RegionSplit
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import Boundary
-from tests.unit.cluster.metaroot.test_state import S1, WHOLE, Log
+from tests.unit.cluster.metaroot.logs import S1, WHOLE, Log
 
 ENABLE = events.ClusterNamed("c", format_v5=True)
 

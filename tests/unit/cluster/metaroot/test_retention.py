@@ -30,7 +30,7 @@ from nokv.cluster.metaroot.wire import (
 )
 from nokv.errors import InvariantError, NotFound
 from nokv.rpc.region import Store
-from tests.unit.cluster.metaroot.test_state import Log, log
+from tests.unit.cluster.metaroot.logs import Log, log
 
 __all__ = ["log"]  # the fixture
 

@@ -33,13 +33,10 @@ from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.rpc.region import Peer, Region, Store
 from tests.support.addresses import free_addresses
+from tests.unit.cluster.metaroot.directories import flip, store
 from tests.unit.cluster.metaroot.harness import Roots, eventually
 
 WHOLE = Region(1, peers=(Peer(11, 1),))
-
-
-def store(n: int) -> StoreJoined:
-    return StoreJoined(Store(n, f"127.0.0.1:{20000 + n}"))
 
 
 async def test_one_meta_root_appends_reads_and_restarts(tmp_path: Path) -> None:
@@ -246,12 +243,6 @@ async def test_a_bad_checkpoint_is_rebuilt_from_the_log_and_two_bad_ones_fail(tm
             await roots.start(1)
         assert sorted(directory.glob("*.ckpt")) == paths  # the damaged files are kept
         await client.close()
-
-
-def flip(path: Path) -> None:
-    data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 0x40
-    path.write_bytes(data)
 
 
 async def test_wrong_directories_are_refused(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ from nokv.cluster.metaroot.wire import (
 from nokv.errors import Corruption, EpochNotMatch, PreconditionFailed, UsageError
 from nokv.pb import root_pb2
 from nokv.rpc.region import Region, Store
-from tests.unit.cluster.metaroot.test_state import EVENTS, REGIONS
+from tests.unit.cluster.metaroot.logs import EVENTS, REGIONS
 
 VALID = EVENTS.filter(lambda e: _travels(e))
 VALID_REGIONS = REGIONS.filter(lambda r: r.region_id and all(p.peer_id and p.store_id for p in r.peers))

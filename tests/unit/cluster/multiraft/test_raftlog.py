@@ -8,20 +8,16 @@ import pytest
 from nokv._ext.cluster.raftcodec import OP_COMPACTED, OP_RESET
 from nokv.cluster.multiraft.raftlog import GroupLog, RaftLog
 from nokv.cluster.multiraft.wire import CODEC
-from nokv.cluster.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMetadata
+from nokv.cluster.raft.types import ConfState, HardState, SnapshotMetadata
 from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Corruption, InvariantError, ReadOnly, UsageError
 from tests.support.fakes.faults import FaultFiles
 from tests.support.fakes.files import CrashFiles
+from tests.unit.cluster.multiraft.log_entries import CONF, entries
 
 BIG = 1 << 30
-CONF = ConfState(voters=(1, 2, 3))
-
-
-def entries(first: int, last: int, term: int, size: int = 8) -> list[Entry]:
-    return [Entry(term, i, EntryKind.NORMAL, bytes([i % 251]) * size) for i in range(first, last + 1)]
 
 
 class Disk:

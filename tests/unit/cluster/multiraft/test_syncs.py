@@ -19,7 +19,7 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.engine.wal.log import Wal
 from tests.support.fakes.files import CrashFiles
 from tests.unit.cluster.multiraft.cluster import TICK_S, HostCluster, Node
-from tests.unit.cluster.multiraft.test_raftlog import CONF, entries
+from tests.unit.cluster.multiraft.log_entries import CONF, entries
 
 
 class HeldSyncs:

@@ -2,8 +2,7 @@
 
 from nokv.cluster.multiraft.endpoint import TransportOptions
 from nokv.cluster.raft.types import MessageType
-
-from .test_transport import append, heartbeat, processes
+from tests.unit.cluster.multiraft.transports import append, heartbeat, processes
 
 
 async def test_a_heartbeat_passes_a_queue_of_entries() -> None:

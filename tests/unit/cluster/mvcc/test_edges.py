@@ -25,8 +25,8 @@ from nokv.cluster.mvcc.steps import Outcome, scan_locks
 from nokv.cluster.mvcc.view import RegionView
 from nokv.errors import Corruption, KeyNotInRegion, NotFound, UsageError
 from tests.support.steps import decoded_step, packed_step
-from tests.unit.cluster.mvcc.test_transactions import KEY, LONG, OTHER, SECOND, START, Region
-from tests.unit.cluster.mvcc.test_transactions import write as apply
+from tests.unit.cluster.mvcc.region import KEY, LONG, OTHER, SECOND, START, Region
+from tests.unit.cluster.mvcc.region import write as apply
 
 PREWRITE, AT_ONCE, COMMIT = StepKind.PREWRITE, StepKind.COMMIT_AT_ONCE, StepKind.COMMIT
 STATUS, CHECK_KEYS, IF_VERSION = StepKind.CHECK_STATUS, StepKind.CHECK_KEYS, StepKind.PUT_IF_VERSION

@@ -11,7 +11,7 @@ from nokv.cluster.mvcc.view import RegionView
 from nokv.errors import UsageError
 from nokv.rpc.region import Region as Descriptor
 from nokv.rpc.region import RegionEpoch
-from tests.unit.cluster.mvcc.test_transactions import COMMIT_TS, KEY, LONG, OTHER, START, Region
+from tests.unit.cluster.mvcc.region import COMMIT_TS, KEY, LONG, OTHER, START, Region
 
 
 def locked(*keys, value=b"v"):

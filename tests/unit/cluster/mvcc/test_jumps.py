@@ -15,7 +15,7 @@ from nokv.cluster.raftstore.data.scans import REVERSE, run_scan
 from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import KeyLocked
 from tests.support.knobs import knobs
-from tests.unit.cluster.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.dict_view import DictView
 
 ROLLBACK = 3
 WRITE_FAMILY = 2

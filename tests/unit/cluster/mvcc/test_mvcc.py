@@ -1,6 +1,5 @@
 """Compare the MVCC codec and reader with a dict of versions."""
 
-import bisect
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.cluster import command, mvcc
 from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, TS_MAX, MvccReader
 from nokv.errors import Corruption, KeyLocked
+from tests.unit.cluster.mvcc.dict_view import DictView
 
 KEYS = st.binary(max_size=20)
 SMALL_KEYS = st.sampled_from([b"", b"a", b"a\x00", b"ab", b"b", b"abcdefgh", b"abcdefgh\x00", b"c" * 17])
@@ -25,41 +25,6 @@ def slow_encode(key: bytes) -> bytes:
         group = key[at : at + 8]
         out += group.ljust(8, b"\x00") + bytes([255 - (8 - len(group))])
     return out
-
-
-class DictView:
-    """A reference implementation of the engine's read methods on dicts."""
-
-    def __init__(self, families: dict[str, dict[bytes, bytes]], name: str = "plain") -> None:
-        self.families = families
-        self.id = {FAMILY_WRITE: 2, FAMILY_DEFAULT: 3}.get(name, 0)
-        self.rows = families.setdefault(name, {})
-
-    def family(self, name: str) -> DictView:
-        return DictView(self.families, name)
-
-    def get(self, key: bytes, default: bytes | None = None) -> bytes | None:
-        return self.rows.get(key, default)
-
-    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
-        return [self.rows.get(key) for key in keys]
-
-    def scan(
-        self,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        *,
-        reverse: bool = False,
-        limit: int | None = None,
-        values: bool = True,
-    ) -> Iterator[tuple[bytes, bytes] | bytes]:
-        keys = sorted(self.rows)
-        keys = keys[
-            bisect.bisect_left(keys, start or b"") : len(keys) if end is None else bisect.bisect_left(keys, end)
-        ]
-        if reverse:
-            keys.reverse()
-        return iter([(key, self.rows[key]) if values else key for key in keys[:limit]])
 
 
 FAMILY_IDS = {2: FAMILY_WRITE, 3: FAMILY_DEFAULT}

@@ -5,7 +5,7 @@ import pytest
 from nokv.cluster.mvcc.requests import Records, StepKind, carry_out
 from nokv.cluster.mvcc.steps import Outcome
 from tests.support.steps import decoded_step
-from tests.unit.cluster.mvcc.test_transactions import KEY, LONG, OTHER, START, Region
+from tests.unit.cluster.mvcc.region import KEY, LONG, OTHER, START, Region
 
 
 @pytest.mark.parametrize(

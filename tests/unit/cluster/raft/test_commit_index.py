@@ -5,18 +5,7 @@ from typing import Any
 import pytest
 
 from nokv.cluster.raft import ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, Message, SingleChange
-
-
-def count(cluster: Any, act: Any) -> int:
-    """Call `act`, and return the number of messages that the members exchange until they are idle."""
-    seen: list[Message] = []
-    act()
-    for _ in range(100):
-        cluster.collect()
-        if not cluster.queue:
-            return len(seen)
-        cluster.deliver(lambda message: seen.append(message) is None)
-    raise AssertionError("they never end")
+from tests.unit.cluster.raft.counting import count
 
 
 def test_it_travels_with_the_next_entries(make_cluster: Any) -> None:

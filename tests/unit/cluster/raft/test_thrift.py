@@ -4,7 +4,7 @@ import pytest
 
 from nokv.cluster.raft import ConfChange, ConfChangeKind
 from nokv.cluster.raft.thrift import HELD_BYTES_MAX
-from tests.unit.cluster.raft.test_commit_index import count
+from tests.unit.cluster.raft.counting import count
 
 
 @pytest.fixture

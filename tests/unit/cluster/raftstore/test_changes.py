@@ -9,7 +9,7 @@ import pytest
 from nokv.cluster.control import OperationOutcome, StoreOperation, StoreReport
 from nokv.pb import admin_pb2
 from nokv.rpc.region import PeerRole
-from tests.unit.cluster.raftstore.test_node import PLAIN, MemoryControl, NodeCluster, seed
+from tests.unit.cluster.raftstore.node_cluster import PLAIN, MemoryControl, NodeCluster, seed
 
 
 class Coordinator(MemoryControl):

@@ -24,7 +24,7 @@ from nokv.errors import NotLeader, Unavailable
 from nokv.rpc.region import Region
 from tests.sim.control.host import VirtualLoop
 from tests.support.steps import decoded_step
-from tests.unit.cluster.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.dict_view import DictView
 
 COMMIT_TS = 50
 

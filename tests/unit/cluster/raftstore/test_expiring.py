@@ -15,12 +15,12 @@ from nokv.errors import KeyLocked, NotLeader
 from tests.counts import sampled
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLUSTER
+from tests.unit.cluster.raftstore.steps import do
+from tests.unit.cluster.raftstore.wall_time import START_MS, tell_time
 
 from .sim import Sim
-from .test_transactions import do
 
 SECOND_MS = 1000
-START_MS = 1 << 40
 START = START_MS << 18
 LONG = b"L" * 3000
 
@@ -36,13 +36,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     yield sim
     sim.check()
     sim.close()
-
-
-def tell_time(sim: Sim, now_ms: int) -> None:
-    """Give every store the timestamp that a heartbeat response from the coordinator would carry."""
-    for store in sim.stores.values():
-        if store.alive:
-            store.store.timestamps.heard(now_ms << 18, store.store.runtime.now_ns())
 
 
 def put(sim: Sim, key: bytes, expires_ms: int, value: bytes = b"v", start_ts: int = START) -> None:

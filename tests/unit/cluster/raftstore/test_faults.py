@@ -7,7 +7,6 @@ tests/sim/cluster adds changes of membership. A failing seed is printed. Run it 
 
 import itertools
 import random
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +14,10 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.cluster.raftstore.options import StoreOptions
-from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
+from nokv.errors import Indeterminate, NoKVError
 from nokv.testing.histories.linearizability import Operation, find_violation, register_step
 from tests.counts import sampled
+from tests.unit.cluster.raftstore.faults import fault
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 
 KEYS = [b"key-%02d" % i for i in range(12)]
@@ -85,32 +85,6 @@ def run(directory: Path, seed: int, *, read_lease: bool = False) -> None:
     history.check()
     sim.check()
     sim.close()
-
-
-def fault(sim: Sim, rng: random.Random) -> None:
-    alive = [s for s in sim.stores.values() if s.alive]
-    dead = [s for s in sim.stores.values() if not s.alive]
-    choice = rng.randrange(20)
-    if choice == 0 and len(alive) == 3:
-        rng.choice(alive).crash()
-    elif choice in (1, 2) and dead:
-        dead[0].start()
-    elif choice == 3:
-        lonely = rng.choice([1, 2, 3])
-        sim.network.partition([lonely], [n for n in (1, 2, 3) if n != lonely])
-    elif choice in (4, 5):
-        sim.network.heal()
-    elif choice in (6, 7):
-        store = rng.choice(alive)
-        store.db.flush()
-        store.store.cut_logs()
-    elif choice == 8:
-        leader = next((s for s in alive if s.hosts() and s.peer().is_leader), None)
-        if leader is not None:
-            with suppress(PreconditionFailed):  # the target is down
-                leader.store.topology.transfer_leader(1, rng.choice(leader.peer().applied.conf_state.voters))
-    elif choice == 9 and len(alive) == 3:
-        rng.choice(alive).restart()
 
 
 def operation(sim: Sim, rng: random.Random, leader: SimStore, history: History, number: int) -> int:

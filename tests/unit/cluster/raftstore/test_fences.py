@@ -29,11 +29,11 @@ from nokv.cluster.raftstore.offline import bootstrap, rollback
 from nokv.cluster.raftstore.replica import step_queue
 from nokv.errors import KeyNotInRegion, NotFound, UsageError
 from nokv.rpc.region import Peer, Region
+from tests.unit.cluster.raftstore.garbage import records
+from tests.unit.cluster.raftstore.range_locks import delete, lock, send
+from tests.unit.cluster.raftstore.steps import START
 
 from .sim import Sim
-from .test_garbage import records
-from .test_range_deletes import delete, lock, send
-from .test_transactions import START
 
 SPACE, OTHER = Keyspace("declared", 256), Keyspace("other", 257)
 WHOLE = SPACE.bounds(b"", b"")

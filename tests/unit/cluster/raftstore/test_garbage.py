@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
+from nokv.cluster.mvcc import FAMILY_DEFAULT
 from nokv.cluster.raftstore.data.snapshot import decode_manifest, encode_manifest, export_region
 from nokv.cluster.raftstore.meta.collected import decode_collected, encode_collected
 from nokv.errors import Corruption, PreconditionFailed
+from tests.unit.cluster.raftstore.garbage import collect, records
 
-from .sim import Sim, SimStore
+from .sim import Sim
 
 LONG = bytes(2000)
 
@@ -21,16 +22,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     yield sim
     sim.check()
     sim.close()
-
-
-def records(store: SimStore, name: str = FAMILY_WRITE) -> int:
-    return sum(1 for _ in store.db.family(name).scan())
-
-
-def collect(sim: Sim, safe_point: int) -> None:
-    for store in sim.stores.values():
-        store.store.timestamps.safe_point = safe_point
-    sim.loop.run_for(5.0)
 
 
 def test_overwritten_and_deleted_versions_go(sim: Sim) -> None:

@@ -26,12 +26,12 @@ from nokv.cluster.raftstore.kv.spanning_read import NOT_READ
 from nokv.cluster.raftstore.replica import reads as replica_reads
 from tests.support.fakes.executor import StepExecutor
 from tests.support.knobs import knobs
+from tests.unit.cluster.raftstore.leader import Gate
 from tests.unit.cluster.raftstore.sim import Sim
-from tests.unit.cluster.raftstore.test_queue import Gate
-from tests.unit.engine import test_cold_reads
-from tests.unit.engine.test_cold_reads import KEYS, READS, linux, outcome_without_waiting
+from tests.unit.engine import cold_reads
+from tests.unit.engine.cold_reads import KEYS, READS, linux, outcome_without_waiting
 
-cold = test_cold_reads.cold
+cold = cold_reads.cold
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
 
 

@@ -20,7 +20,7 @@ from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.errors import KeyLocked, NotSupported, UsageError
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.stage import A, B, play
-from tests.unit.client.test_extreme_values import send
+from tests.unit.client.raw_requests import send
 
 VALUE, TIMES = bytes(256 << 10), 400
 LIMIT = 4 << 20

@@ -11,9 +11,9 @@ from nokv.cluster.raftstore.plans.merge import MergeStep, decode_merge_entry
 from nokv.errors import Busy, EpochNotMatch, PreconditionFailed, UsageError
 from nokv.rpc.region import RegionEpoch
 from tests.counts import sampled
+from tests.unit.cluster.raftstore.three_stores import MIDDLE, three
 
 from .sim import Sim, SimStore
-from .test_split import MIDDLE, three
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from nokv.cluster.metaroot.events import (
 from nokv.errors import Unavailable
 from nokv.pb import admin_pb2
 from nokv.rpc.region import RegionState
-from tests.unit.cluster.raftstore.test_node import PLAIN, Client, NodeCluster, seed
-from tests.unit.cluster.raftstore.test_splitter import MIDDLE, Control, split
+from tests.unit.cluster.raftstore.node_cluster import PLAIN, Client, NodeCluster, seed
+from tests.unit.cluster.raftstore.splitting import MIDDLE, Control, split
 
 CHILD = 1000
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
-from nokv._ext.sst.residency import NotInMemory
 from nokv.cluster.mvcc import TS_MAX
 from nokv.cluster.mvcc.requests import StepKind
 from nokv.cluster.mvcc.steps import Outcome
@@ -16,7 +15,8 @@ from nokv.cluster.raftstore.replica.step_queue import LOCK_WAIT_NS
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, Indeterminate, KeyLocked, NotLeader, RegionNotFound
 from tests.support.fakes.executor import StepExecutor
 from tests.support.fakes.files import CrashFiles
-from tests.unit.cluster.raftstore.test_queue import AT_ONCE, COMMIT, DONE, MS, NOW, PREWRITE, Leader, outcomes, step
+from tests.unit.cluster.raftstore.cold_keys import miss_once
+from tests.unit.cluster.raftstore.leader import AT_ONCE, COMMIT, DONE, MS, NOW, PREWRITE, Leader, outcomes, step
 
 IF_VERSION, LOCK_RANGES, RESOLVE = StepKind.PUT_IF_VERSION, StepKind.LOCK_RANGES, StepKind.RESOLVE
 
@@ -369,15 +369,6 @@ def test_a_large_write_gets_the_whole_window_after_an_earlier_one_was_abandoned(
 
 
 # -- the disk ---------------------------------------------------------------------------------------------------------
-def miss_once(monkeypatch, module):
-    """Let the next attempt of this module to read without waiting find that it needs the disk."""
-
-    def miss(*_arguments):
-        monkeypatch.setattr(module, "without_waiting", real)
-        raise NotInMemory
-
-    real = module.without_waiting
-    monkeypatch.setattr(module, "without_waiting", miss)
 
 
 def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, monkeypatch):

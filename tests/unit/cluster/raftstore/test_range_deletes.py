@@ -3,27 +3,23 @@
 import random
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE
 from nokv.cluster.mvcc.requests import (
-    LockRanges,
     Resolve,
-    Step,
     StepKind,
-    decode_answer,
-    encode_step,
 )
-from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.cluster.mvcc.steps import Outcome
 from nokv.cluster.raftstore.replica.step_queue import StepQueue
 from nokv.errors import KeyLocked, KeyNotInRegion, NotFound, UsageError
+from tests.unit.cluster.raftstore.garbage import collect, records
+from tests.unit.cluster.raftstore.range_locks import delete, lock, send
+from tests.unit.cluster.raftstore.steps import START, do
 
 from .sim import Sim
-from .test_garbage import collect, records
-from .test_transactions import START, do
 
 
 @pytest.fixture
@@ -33,21 +29,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     yield sim
     sim.check()
     sim.close()
-
-
-def send(sim: Sim, step: Step, region_id: int = 1) -> Answer:
-    commands = encode_step(step)
-    return decode_answer(sim.call(sim.leader(region_id), write=True, commands=commands, region_id=region_id)[0])
-
-
-def lock(sim: Sim, low: bytes, high: bytes, start_ts: int = START, **more: Any) -> Answer:
-    return send(sim, LockRanges(start_ts, [(low, high)], primary=low, lock_ttl_ms=3000, **more))
-
-
-def delete(sim: Sim, low: bytes, high: bytes, start_ts: int = START, **more: Any) -> int:
-    commit_ts = lock(sim, low, high, start_ts, **more).ts
-    send(sim, Resolve(start_ts, [], commit_ts=commit_ts))
-    return commit_ts
 
 
 def test_a_range_lock_waits_for_transactions_and_keeps_new_ones_out(sim: Sim) -> None:

@@ -13,9 +13,9 @@ from nokv.cluster.raftstore.meta.localmeta import encode_record
 from nokv.cluster.raftstore.meta.range_safe_points import from_pieces, highest_in
 from nokv.cluster.raftstore.plans.sweeps import COOLDOWN_MIN_NS
 from nokv.errors import Corruption
-from tests.unit.cluster.raftstore import test_sweep_schedule
+from tests.unit.cluster.raftstore import sweeping_store
 
-store = test_sweep_schedule.store
+store = sweeping_store.store
 KEYS = [b"a", b"b", b"c", b"d", b"e"]
 
 

@@ -13,7 +13,7 @@ from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.pb import admin_pb2
 from tests.support.waiting import async_until
-from tests.unit.cluster.raftstore.test_node import MemoryControl, NodeCluster, node, seed
+from tests.unit.cluster.raftstore.node_cluster import MemoryControl, NodeCluster, node, seed
 
 
 @pytest.fixture

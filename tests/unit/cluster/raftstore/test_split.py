@@ -9,11 +9,9 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.errors import EpochNotMatch
 from nokv.rpc.region import RegionEpoch
+from tests.unit.cluster.raftstore.three_stores import MIDDLE, PLAIN, three
 
 from .sim import Sim
-
-PLAIN = {b"key-%04d" % i: b"value-%d" % i for i in range(200)}
-MIDDLE = b"key-0100"
 
 
 @pytest.fixture
@@ -22,13 +20,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     yield sim
     sim.check()
     sim.close()
-
-
-def three(sim: Sim) -> None:
-    sim.seed(PLAIN)
-    for store_id in (2, 3):
-        sim.empty(store_id)
-        sim.expand(store_id, store_id * 100 + 1)
 
 
 def test_a_split_moves_no_data_and_serves_at_once(sim: Sim) -> None:

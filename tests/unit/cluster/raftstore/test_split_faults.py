@@ -17,8 +17,8 @@ from nokv.errors import Indeterminate, NoKVError
 from nokv.rpc.region import Peer, PeerRole
 from nokv.testing.histories.linearizability import Operation, find_violation
 from tests.counts import sampled
+from tests.unit.cluster.raftstore.faults import fault
 from tests.unit.cluster.raftstore.sim import Sim, SimStore, submit
-from tests.unit.cluster.raftstore.test_faults import fault
 
 KEYS = [b"key-%02d" % i for i in range(24)]
 STEPS = 150

@@ -10,34 +10,13 @@ import grpc
 import pytest
 
 from nokv.cluster.control import StoreOperation
-from nokv.cluster.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned, RootEvent
+from nokv.cluster.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned
 from nokv.cluster.raftstore.data.sizes import region_size
 from nokv.cluster.raftstore.operations import splitter
 from nokv.cluster.raftstore.operations.splitter import Splitter
 from nokv.errors import Unavailable
-from nokv.pb import admin_pb2
-from tests.unit.cluster.raftstore.test_node import PLAIN, Client, MemoryControl, NodeCluster, seed
-
-MIDDLE = b"key-01000"
-
-
-class Control(MemoryControl):
-    """A `MemoryControl` that also allocates ids. It rejects events of the type in `refuses`."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.next_id = 1000
-        self.refuses: type[RootEvent] | None = None  # type: ignore[valid-type]
-
-    async def alloc_id(self, count: int = 1) -> int:
-        self._check()
-        self.next_id += count
-        return self.next_id - count
-
-    async def publish(self, event: RootEvent) -> None:
-        if self.refuses is not None and isinstance(event, self.refuses):
-            raise Unavailable("nobody takes this now")
-        await super().publish(event)
+from tests.unit.cluster.raftstore.node_cluster import PLAIN, NodeCluster, seed
+from tests.unit.cluster.raftstore.splitting import MIDDLE, Control, split
 
 
 @pytest.fixture
@@ -52,10 +31,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
     await cluster.expand(2, 201)
     yield cluster
     await cluster.close()
-
-
-async def split(client: Client, key: bytes = MIDDLE) -> Any:
-    return await client.admin.SplitRegion(admin_pb2.SplitRegionRequest(region_id=1, key=key), timeout=10)
 
 
 def kinds(cluster: NodeCluster) -> list[type[Any]]:

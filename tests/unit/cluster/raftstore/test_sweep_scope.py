@@ -16,7 +16,7 @@ from nokv.cluster.raftstore.service.compaction import PASSES_MAX, compact
 from tests.sim.control.host import VirtualLoop
 from tests.support.fakes.executor import StepExecutor
 from tests.support.fakes.files import CrashFiles
-from tests.unit.cluster.raftstore.test_sweep_schedule import SweepingStore
+from tests.unit.cluster.raftstore.sweeping_store import SweepingStore
 
 
 @pytest.fixture

@@ -26,8 +26,8 @@ from nokv.cluster.raftstore.replica.step_queue import StepQueue
 from nokv.errors import KeyLocked, PreconditionFailed
 from tests.counts import sampled
 from tests.support.steps import packed_step
+from tests.unit.cluster.raftstore.faults import fault
 from tests.unit.cluster.raftstore.sim import Sim
-from tests.unit.cluster.raftstore.test_faults import fault
 
 ACCOUNTS = [b"account-%d" % number for number in range(6)]
 OPENING = 100

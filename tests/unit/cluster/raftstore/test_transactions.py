@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,12 +13,9 @@ from nokv.cluster.mvcc.requests import (
 )
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Corruption, KeyLocked, NotLeader, UsageError
-from tests.support.steps import packed_step
+from tests.unit.cluster.raftstore.steps import LONG, START, do, step
 
-from .sim import Sim, SimStore
-
-LONG = b"L" * 3000
-START = 1 << 40
+from .sim import Sim
 
 
 @pytest.fixture
@@ -32,16 +28,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     yield sim
     sim.check()
     sim.close()
-
-
-def step(kind: StepKind, start_ts: int, *keys: bytes, value: bytes | None = b"v", **more: Any) -> bytes:
-    mutations = [(key, value) for key in keys]
-    return packed_step(kind, start_ts, mutations, **{"primary": keys[0] if keys else b"", "ttl_ms": 3000} | more)
-
-
-def do(sim: Sim, kind: StepKind, start_ts: int, *keys: bytes, at: SimStore | None = None, **more: Any) -> Answer:
-    results, _ = sim.call(at or sim.leader(), write=True, commands=step(kind, start_ts, *keys, **more))
-    return decode_answer(results)
 
 
 def test_two_phases(sim: Sim) -> None:

@@ -16,10 +16,10 @@ from nokv.cluster.mvcc.steps import Answer, Outcome
 from tests.counts import sampled
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLUSTER
+from tests.unit.cluster.raftstore.steps import step
+from tests.unit.cluster.raftstore.wall_time import START_MS, tell_time
 
 from .sim import Sim
-from .test_expiring import START_MS, tell_time
-from .test_transactions import step
 
 LONG = b"L" * 3000
 

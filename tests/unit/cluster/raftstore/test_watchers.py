@@ -12,9 +12,9 @@ from nokv.cluster.mvcc.requests import StepKind
 from nokv.cluster.raftstore.data.commit_index import CommitIndex, stored_indexes
 from nokv.cluster.raftstore.watch import watchers
 from nokv.errors import Busy
+from tests.unit.cluster.raftstore.steps import LONG, do
 
 from .sim import Sim
-from .test_transactions import LONG, do
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from nokv.errors import DeadlineExceeded
 from tests.sim.cluster.stage import A, play
 from tests.support.fakes.executor import StepExecutor
 from tests.support.fakes.files import CrashFiles
+from tests.unit.cluster.raftstore.cold_keys import miss_once
+from tests.unit.cluster.raftstore.leader import AT_ONCE, COMMIT, DONE, NOW, PREWRITE, Leader, outcomes
+from tests.unit.cluster.raftstore.node_cluster import PLAIN, NodeCluster, seed
 from tests.unit.cluster.raftstore.sim import Sim
-from tests.unit.cluster.raftstore.test_node import PLAIN, NodeCluster, seed
-from tests.unit.cluster.raftstore.test_queue import AT_ONCE, COMMIT, DONE, NOW, PREWRITE, Leader, outcomes
-from tests.unit.cluster.raftstore.test_queue_waits import miss_once
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ import nokv
 from tests.counts import count
 from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
+from tests.unit.engine.shared.hosts import running
 from tests.unit.engine.shared.processes import ENVIRONMENT
 
 pytestmark = pytest.mark.e2e
@@ -42,18 +43,6 @@ def app(environ, start_response):
     start_response("200 OK", [("Content-Length", str(len(body)))])
     return [body]
 """
-
-
-@contextlib.contextmanager
-def running(folder: Path, *words: str, **options):
-    """Run a module during the block, and kill it and its children afterwards."""
-    line = [sys.executable, "-m", *words]
-    with subprocess.Popen(line, cwd=folder, env=ENVIRONMENT, start_new_session=True, **options) as process:
-        try:
-            yield process
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
 
 
 class Site:

@@ -1,37 +1,16 @@
 """What a certificate's role allows, and what the logs show of logins and passwords."""
 
 import asyncio
-import contextlib
 
 import pytest
 import redis
 
-import nokv
 from nokv.cli.main import run
 from nokv.gateways.redis.core.settings import Settings
-from nokv.gateways.redis.server.database import DirectoryDatabase
-from nokv.gateways.redis.server.listener import RedisServer, listening_context
+from nokv.gateways.redis.server.listener import listening_context
 from nokv.server.logins import LINES_PER_PERIOD_MAX, PERIOD_S, RefusedLogins
 from nokv.server.options import tls_of
-from tests.unit.gateways.redis.wire import Wire
-
-
-@contextlib.asynccontextmanager
-async def serving(path, settings, tls=None):
-    server = RedisServer(DirectoryDatabase(nokv.open(path)), "127.0.0.1:0", settings, tls)
-    await server.start()
-    try:
-        yield server
-    finally:
-        await server.stop()
-
-
-async def replies(server, *requests):
-    def ask():
-        with Wire(server.settings.port) as wire:
-            return wire.many(*requests)
-
-    return await asyncio.to_thread(ask)
+from tests.unit.gateways.redis.serving import replies, serving
 
 
 async def test_no_login_lets_a_writer_certificate_change_the_server(tmp_path):

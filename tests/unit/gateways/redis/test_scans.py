@@ -8,8 +8,8 @@ from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.storage.positions import RecentPositions, holds_positions
 from tests.counts import sampled
 from tests.support.knobs import knobs
-from tests.unit.gateways.redis.test_logins import replies, serving
-from tests.unit.gateways.redis.test_rows import CountedSteps, command
+from tests.unit.gateways.redis.commands import CountedSteps, command
+from tests.unit.gateways.redis.serving import replies, serving
 
 NAMES = [f"k{number:06}" for number in range(150)]
 FILL = [*(f"SET {name} 1" for name in NAMES), f"SADD set {' '.join(NAMES)}"]

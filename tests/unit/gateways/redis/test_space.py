@@ -22,8 +22,8 @@ from nokv.gateways.redis.storage import layout, sizes
 from tests.counts import sampled
 from tests.support.knobs import knobs
 from tests.unit.gateways.redis import differential
-from tests.unit.gateways.redis.test_rounds import Client
-from tests.unit.gateways.redis.test_rows import CountedSteps, command
+from tests.unit.gateways.redis.client import Client
+from tests.unit.gateways.redis.commands import CountedSteps, command
 
 LIMIT = 1_000_000
 POLICIES = [f"{keys}-{order}" for keys in ("allkeys", "volatile") for order in ("lru", "lfu", "random")]
