@@ -9,10 +9,14 @@ import nokv
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import store_facts
+from nokv.admin.promotion.inspect import open_for_reading
+from nokv.admin.promotion.plan import named_families
 from nokv.admin.promotion.status import status
 from nokv.cluster.control import FORMATS, is_too_old
 from nokv.cluster.coordinator.placement import best_target
+from nokv.cluster.raftstore.offline.bootstrap import declared_families
 from nokv.engine.directory.mode import PREPARING
+from nokv.env.ports import Files
 from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
 from nokv.local.promote.ports import Destination, Host
 from nokv.pb import admin_pb2
@@ -44,6 +48,20 @@ async def check_unused(admin: Admin, host: Host, state: ClusterState, destinatio
         f"the cluster at {name} already has a first region, so no directory can join",
         hint=f"start a new cluster with `nokv cluster up --config FILE --host HOST`, which creates none, or {hint}",
     )
+
+
+def check_declarations(state: ClusterState, workdir: str, files: Files) -> None:
+    """Raise PreconditionFailed if the directory has a declared family, whose fence a store may be unable to read."""
+    older = [number for number, view in state.members().items() if view.HasField("stats") and not view.stats.version]
+    if not older:
+        return
+    with open_for_reading(workdir, status(workdir, files=files).mode, files) as db:
+        declared = declared_families(db, named_families(db))
+    if declared:
+        raise PreconditionFailed(
+            f"the family {declared[0]!r} is declared, and store {older[0]} or a coordinator runs release 0.10.0",
+            hint="upgrade the cluster first",
+        )
 
 
 def choose_stores(state: ClusterState, source: int, count: int, size: int) -> list[int]:

@@ -22,7 +22,7 @@ from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord
 from nokv.env.ports import Files
 from nokv.errors import PreconditionFailed
 from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion
-from nokv.local.promote.destination import check_stores, check_unused, choose_stores
+from nokv.local.promote.destination import check_declarations, check_stores, check_unused, choose_stores
 from nokv.local.promote.ports import Destination, Host
 from nokv.rpc.tls import load_tls
 
@@ -83,6 +83,7 @@ async def check_destination(
     admin = admin.with_tls(tls).using(coordinators=destination.coordinators)
     state = await admin.state()
     store_id = await _choose_id(admin, host, state, destination, workdir, earlier, command)
+    check_declarations(state, workdir, host.files)
     replicas = replicas or state.status.replicas or USUAL_REPLICAS
     target_count = replicas if leave else replicas - 1
     targets = choose_stores(state, store_id, target_count, _data_bytes(host.files, workdir))

@@ -126,6 +126,20 @@ def test_a_transaction_across_families(cluster, client, db, keys):
         client.prewrite(client.timestamp(), other, b"v", other)
 
 
+def test_a_fenced_family_is_read_but_takes_no_write(cluster, client, db):
+    async def fence():
+        async with nokv.connect_async(cluster.coordinator_addresses) as declaring:
+            backend, deadline = declaring.backend, declaring.backend.deadlines.deadline(30)
+            await backend.fence(await backend.create_family("fenced", deadline), deadline)
+
+    db.family("fenced", create=True).put(b"k", b"old")
+    key = prefix_of(client, "fenced") + b"k"
+    asyncio.run(fence())
+    with fails("NOT_FOUND"):
+        client.prewrite(client.timestamp(), key, b"new", key)
+    assert client.get(key) is not None and db.family("fenced").get(b"k") == b"old"
+
+
 def test_a_dropped_family_takes_no_write_while_its_range_is_still_locked(client, db, monkeypatch):
     async def stop_before_the_clean_up(*_):
         """Keep the lock, which otherwise lasts for milliseconds. Its long ttl keeps the store from finishing it."""

@@ -83,12 +83,12 @@ def write_seed_catalog(
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))
             key, record = promoted_record(families)
             batch.put(key, record, meta.family)
-            for name in _declared(db, families):
+            for name in declared_families(db, families):
                 fence = fence_record(Keyspace(name, db.family(name).id).bounds(b"", b""), SEED_TS)
                 batch.put(fence.key, encode_range(fence), db.family(FAMILY_LOCK))
 
 
-def _declared(db: DB, families: Sequence[str]) -> list[str]:
+def declared_families(db: DB, families: Sequence[str]) -> list[str]:
     """Return those of `families` that have a declaration."""
     try:
         declarations = db.family(_DECLARATIONS_FAMILY)
