@@ -1,9 +1,9 @@
 """`ClusterBackend` implements `Backend` for a NoKV cluster, with the parts in `routing/` and `txn/`.
 
-Most methods have two paths. If the route is cached and the call is small, it first gets one attempt in a batch with
-other calls (`routing/batches.py`). The result ALONE says that this had no effect, and the call then takes the general
-path, which looks up routes, clears locks and retries. The modules for transactions are imported on first use, so that a
-program with only gets and puts starts faster.
+A small call takes three steps: route, send and retry. With a cached route it becomes a `Call`. `Batcher.attempt` sends
+that once, in a batch with other calls. Without a route or an answer, the call goes to `Sender`, which looks up routes,
+clears locks and retries. The modules for transactions are imported on first use, so that a program with only gets and
+puts starts faster.
 """
 
 import asyncio
@@ -12,10 +12,10 @@ import random
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import expiry_after
-from nokv._ext.cluster.calls import ALONE, TOGETHER_KEYS_MAX, Call, CallKind, read_call
+from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
 from nokv.api.types import Range, Timeout, timedelta
@@ -185,15 +185,15 @@ class ClusterBackend(Backend):
         deadline = self.deadlines.deadline(timeout_s)
         keys = [key]
         call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
-        if call is not None and (values := await self.batcher.send(call)) is not ALONE:
-            return values[0]  # type: ignore[no-any-return]
+        if call is not None and await self.batcher.attempt(call):
+            return call.result[0]  # type: ignore[no-any-return]
         return (await self.reader.read_keys(keys, 0, deadline, follower))[0]
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         if not read_ts:
             call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
-            if call is not None and (values := await self.batcher.send(call)) is not ALONE:
-                return values  # type: ignore[no-any-return]
+            if call is not None and await self.batcher.attempt(call):
+                return call.result  # type: ignore[no-any-return]
         return await self.reader.read_keys(keys, read_ts, deadline, follower)
 
     def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
@@ -255,11 +255,10 @@ class ClusterBackend(Backend):
             # The usual commit of `run` succeeds in one request. Only if it does not is a `Committer` created.
             after_ts = sender.seen_ts
             if (call := self.steps.call_by_value(commit, after_ts, deadline)) is not None:
-                result = await self.batcher.send(call)
-                if type(result) is bytes and (commit_ts := done_ts(result)):
+                if await self.batcher.attempt(call) and (commit_ts := done_ts(call.result)):
                     sender.seen_ts = commit_ts
                     return commit_ts
-                first = (after_ts, result)
+                first = (after_ts, call.result)
         if not commit.writes:
             return 0
         sender.seen_ts = commit_ts = await self._committer(commit, locks).commit(deadline, first)
@@ -437,7 +436,7 @@ class ClusterBackend(Backend):
         if route is not None and size <= WRITE_KEY_MAX and route.leader_address:
             size += len(value or b"")
             call = Call(_WRITE, route, (key, value), size, deadline)
-            if size <= TOGETHER_BYTES_MAX and await self.batcher.send(call) is not ALONE:
+            if size <= TOGETHER_BYTES_MAX and await self.batcher.attempt(call):
                 return
         await self.write([(key, value)], deadline)
 
@@ -471,8 +470,7 @@ class ClusterBackend(Backend):
 
     async def read_newest(self, keys: list[bytes], deadline: float) -> list[bytes | None] | None:
         call = read_call(_READ, self._find, keys, deadline)
-        values: Any = ALONE if call is None else await self.batcher.send(call)
-        return None if values is ALONE else values
+        return call.result if call is not None and await self.batcher.attempt(call) else None
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
         low, high, reverse, limit, _, follower, _ = scan
@@ -498,13 +496,13 @@ class ClusterBackend(Backend):
         # 2. Make one attempt.
         rows = rows_max or min(limit or 0, sys.maxsize)  # 0 means no limit
         command = (low, high, rows, scan_flags(scan))
-        result = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
-        if result is ALONE:
+        call = Call(CallKind.SCAN, route, command, size, deadline)
+        if not await self.batcher.attempt(call):
             return None
 
         # 3. Return a complete result. An incomplete one is dropped, because its continuation would need the same
         # instant. It only teaches later scans not to try.
-        pairs, more = result
+        pairs, more = call.result
         if more and not has_small_limit and len(pairs) != limit:
             self._long_scans_to_skip = LONG_SCANS
         if len(pairs) == limit or (in_one_region and not more):

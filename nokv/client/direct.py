@@ -4,8 +4,8 @@ This works like a group commit. A thread that finds its store's connection free 
 other threads have queued, and hands out the replies. One such batch is under way on a connection at a time. Reads and
 writes have separate connections.
 
-There are no retries here: a call that cannot be sent soon is left to the event loop. Any thread may use this module,
-also in a signal handler, so no thread ever blocks on the lock of a connection.
+There are no retries here: a call that cannot be sent soon stays unsettled, and the event loop sends it. Any thread may
+use this module, also in a signal handler, so no thread ever blocks on the lock of a connection.
 """
 
 import asyncio
@@ -15,14 +15,12 @@ import threading
 import time
 from collections import deque
 from queue import Empty, SimpleQueue
-from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, Call, CallBatch, Request, may_share_deadline
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.attempt import error_of, unanswered
-from nokv.client.routing.batches import NOT_SENT
 from nokv.client.routing.retry import judge
 from nokv.client.routing.sender import ANSWER_BYTES, SILENCE_S
 from nokv.client.routing.succession import WRITE_DOUBT_S
@@ -51,8 +49,6 @@ LOOK_S = 0.01
 """An overdue write alternates between asking who leads its region, and waiting this long for its answer."""
 BATCH_BYTES_MAX = 1 << 20
 """No further call joins a batch of this size."""
-_CONNECTION_FREE = object()
-"""Tells a waiting thread that the connection is free."""
 
 
 class _Connection:
@@ -97,53 +93,49 @@ class DirectCalls:
         self._cooldown_until_s = 0.0
         self._closed = False
 
-    def send(self, call: Call) -> Any:
-        """Make one attempt. Return the call's result, an exception to raise, or NOT_SENT."""
+    def send(self, call: Call) -> None:
+        """Make one attempt, which settles the call. If the call stays unsettled, nothing was sent."""
         connection = self._connections.get(call.queue_key)
         if connection is None:
             if self._early_calls < CALLS_BEFORE:
                 self._early_calls += 1
-                return NOT_SENT
+                return
             connection = self._connections.setdefault(call.queue_key, _Connection())
         if not connection.lock.acquire(False):  # non-blocking; the keyword would cost time on every call
-            return self._wait(connection, call)
+            self._wait(connection, call)
+            return
         try:
-            return self._send_batch(connection, call)
+            self._send_batch(connection, call)
         finally:
             self._leave(connection)
 
-    def _wait(self, connection: _Connection, call: Call) -> Any:
-        """Queue the call until another thread has sent it, or the connection is free.
-
-        Return what `send` returns.
-        """
+    def _wait(self, connection: _Connection, call: Call) -> None:
+        """Queue the call until another thread has sent it, or the connection is free."""
         # The batch under way is slow already, so the event loop is the faster way.
         if time.monotonic() - connection.used_s > WAIT_S:
-            return NOT_SENT
-        inbox: SimpleQueue[Any] = SimpleQueue()
+            return
+        inbox: SimpleQueue[None] = SimpleQueue()
         call.waiter = inbox
         timeout_s = WAIT_S
         try:
             connection.queue.append(call)
-            while True:
+            while not call.is_settled:
                 # 1. If the connection is free and the call is still queued, this thread sends the next batch.
                 if connection.lock.acquire(blocking=False):
                     try:
                         if connection.take(call):
-                            return self._send_batch(connection, call)
+                            self._send_batch(connection, call)
+                            return
                     finally:
                         self._leave(connection)
 
-                # 2. Otherwise wait for the result, or for the news that the connection is free.
+                # 2. Otherwise wait to be woken, because the call is settled or the connection is free.
                 try:
-                    result = inbox.get(timeout=timeout_s)
+                    inbox.get(timeout=timeout_s)
                 except Empty:
                     if connection.take(call):
-                        return NOT_SENT
+                        return
                     timeout_s = 1.0  # the thread that has taken it answers by the deadline
-                    continue
-                if result is not _CONNECTION_FREE:
-                    return result
         except BaseException:  # After an interrupt, no other thread should send the call.
             connection.take(call)
             raise
@@ -155,10 +147,10 @@ class DirectCalls:
         connection.lock.release()
         if connection.queue:
             with contextlib.suppress(IndexError):  # another thread has taken the calls meanwhile
-                connection.queue[0].waiter.put(_CONNECTION_FREE)
+                connection.queue[0].waiter.put(None)
 
-    def _send_batch(self, connection: _Connection, own: Call) -> Any:
-        """Send `own` and other waiting calls in one message. Give those their results, and return that of `own`."""
+    def _send_batch(self, connection: _Connection, own: Call) -> None:
+        """Send `own` and other waiting calls in one message. Settle them all, unless `own` cannot be sent."""
         now = time.monotonic()
         stream = connection.stream
         sender = self._sender
@@ -172,7 +164,7 @@ class DirectCalls:
             stream = connection.stream = self._dial(address, own.deadline - now)
             now = time.monotonic()
         if stream is None or self._closed or own.deadline <= now:
-            return NOT_SENT
+            return
 
         # 2. Send the batch, and deliver replies until no request is waiting.
         calls = self._with_queued(connection, own, now) if connection.queue else [own]
@@ -200,12 +192,12 @@ class DirectCalls:
                     self._thread.run(self._avoid(own))
             finally:
                 for number, request in waiting.items():
-                    request.deliver(self._unanswered(request, error, number))
-            # A failure of the connection is in the results now. Anything else, such as Ctrl-C, is for the caller.
+                    self._settle_unanswered(request, error, number)
+                    request.wake_threads()
+            # A failure of the connection is in the calls now. Anything else, such as Ctrl-C, is for the caller.
             if not isinstance(error, (OSError, StreamBroken)):
                 raise
         self.done += batch.done
-        return own.result
 
     def _with_queued(self, connection: _Connection, own: Call, now: float) -> list[Call]:
         """Return `own`, and the waiting calls that can share its deadline. These leave the queue."""
@@ -241,17 +233,18 @@ class DirectCalls:
         await asyncio.wait(asked, timeout=left_s)
         return all(task.done() and not task.cancelled() and task.result() for task in asked)
 
-    def _unanswered(self, request: Request, error: BaseException, number: int) -> list[Any]:
-        """Return the results for the calls of request `number`, whose connection has failed before the reply."""
+    def _settle_unanswered(self, request: Request, error: BaseException, number: int) -> None:
+        """Settle the calls of request `number`, whose connection has failed before the reply."""
         if self._closed:
-            return [Closed("the client was closed during this call; a write may have happened") for _ in request.calls]
-        if _was_unread(error, number):
-            return [ALONE] * len(request.calls)
-        if isinstance(error, TimeoutError):
-            return request.failed(
-                unanswered("the store did not answer a write within the deadline, or while it led the region")
-            )
-        return request.failed(unanswered(f"the connection broke while a write was under way: {error}"))
+            for call in request.calls:
+                call.fail(Closed("the client was closed during this call; a write may have happened"))
+        elif _was_unread(error, number):
+            for call in request.calls:
+                call.settle(ALONE)
+        elif isinstance(error, TimeoutError):
+            request.fail(unanswered("the store did not answer a write within the deadline, or while it led the region"))
+        else:
+            request.fail(unanswered(f"the connection broke while a write was under way: {error}"))
 
     # -- connections --------------------------------------------------------------------------------------------------
     async def _avoid(self, call: Call) -> None:

@@ -1,8 +1,8 @@
 """Packs the small calls of a client's callers into a few requests, and divides the replies among them again. Pure.
 
-A call gets one attempt in this way. If that has no effect, or its answer is unusual, the result is ALONE and the caller continues
-by itself through `Sender`, which retries. nokv/client/routing/batches.py sends the requests on an event loop, and
-nokv/client/direct.py on a caller's thread.
+A call gets one attempt in this way. nokv/client/routing/batches.py sends the requests on an event loop, and nokv/client/direct.py
+on a caller's thread. Both end a request with `Request.answer` or `Request.fail`, which *settle* its calls: each then has an answer,
+an error, or neither. A caller with neither continues by itself through `Sender`, which retries.
 
 From small to large, a `Call` is one caller's command, a `Request` has calls of one kind for one store, and a `CallBatch` has the
 requests of one message. Three more words come from the protocol (proto/nokv/pb/kv.proto):
@@ -54,6 +54,8 @@ TOGETHER_KEYS_MAX = 512         # the most keys in a read that is grouped with o
 
 
 class Marker(Enum):
+    """The result of a call, or of one of its steps, that has no answer."""
+
     ALONE = "the attempt had no effect"
     UNSURE = "the step may have taken effect"
 
@@ -83,7 +85,10 @@ cdef class Call:
     cdef public double deadline
     cdef public list key_regions    # the region of each key or step, for a call that spans several
     cdef public object waiter       # a future, the queue on which a thread waits, or None for the thread that sends the call
-    cdef readonly object result     # what a `CallBatch` has delivered
+    cdef readonly bint is_settled   # its attempt has ended
+    cdef readonly bint is_answered  # it has ended with an answer, which is `result`
+    cdef readonly object result     # the answer, or else a `Marker`
+    cdef readonly object error      # the exception for the caller to raise, or None
     cdef int code                   # `kind` as a C number
 
     def __cinit__(self, kind, route, command, Py_ssize_t size, double deadline):
@@ -94,6 +99,18 @@ cdef class Call:
         self.size = size
         self.deadline = deadline
         self.queue_key = (route.leader_address, self.code >= WRITE)
+        self.result = ALONE
+
+    cpdef settle(self, result):
+        """End the attempt with an answer or a `Marker`."""
+        self.result = result
+        self.is_answered = type(result) is not Marker
+        self.is_settled = True
+
+    cpdef fail(self, error):
+        """End the attempt, and the whole call, with an error."""
+        self.error = error
+        self.is_settled = True
 
 
 def read_call(kind, find, list keys not None, double deadline):
@@ -252,10 +269,35 @@ cdef class Request:
             regions += call.key_regions or [call.route.region.region_id] * (1 if self.write else len(call.command))
         return tuple(regions)
 
-    cpdef list results(self, packed, bint partial):
-        """Return the result of each call from a reply. Raise Corruption if the reply is malformed.
+    cpdef answer(self, packed, bint partial):
+        """Settle the calls with a reply. A malformed reply counts as a failure.
 
         `partial` says that the store has reached the size limit of a reply, and has answered only the first keys."""
+        cdef list results
+        cdef Py_ssize_t index
+        try:
+            results = self.results(packed, partial)
+        except Corruption as error:
+            self.fail(error)
+            return
+        for index in range(len(results)):
+            (<Call>self.calls[index]).settle(results[index])
+
+    cpdef fail(self, error):
+        """Settle the calls after the request has failed with `error`."""
+        cdef Call call
+        # Only a request that changes data can be in doubt: if its reply is missing (Indeterminate) or unreadable (Corruption).
+        cdef bint is_in_doubt = self.write and isinstance(error, (Indeterminate, Corruption))
+        for call in self.calls:
+            if not is_in_doubt:
+                call.settle(ALONE)          # one caller's mistake must not fail the others
+            elif self.code == WRITE:
+                call.fail(copy(error))      # each caller adds a traceback
+            else:
+                call.settle(UNSURE)
+
+    cdef list results(self, packed, bint partial):
+        """Return the result of each call from a reply. Raise Corruption if the reply is malformed."""
         if self.code <= FOLLOWER_READ:
             return self.values(packed, partial)
         if self.code == SCAN:
@@ -319,31 +361,17 @@ cdef class Request:
         if type(result) is bytes:
             return result
         # None means that the store has left the step out, so it had no effect. Within one region, a group of steps is proposed
-        # as a whole: if its outcome is unknown, the whole reply is an error, which `failed` handles. Across regions, each region
+        # as a whole: if its outcome is unknown, the whole reply is an error, which `fail` handles. Across regions, each region
         # proposes its own part, and the others may succeed while one is in doubt. So only such a reply can mark single steps as
         # unknown, which it does with a result that is neither an answer nor None (nokv/cluster/raftstore/kv/spanning_steps.py).
         return ALONE if result is None or not self.spans_regions else UNSURE
 
-    def failed(self, error):
-        """Return the result of each call after `error`. An exception among them is for the caller to raise."""
-        # Only a request that changes data can be in doubt: if its reply is missing (Indeterminate) or unreadable (Corruption).
-        if not self.write or not isinstance(error, (Indeterminate, Corruption)):
-            return [ALONE] * len(self.calls)        # one caller's mistake must not fail the others
-        if self.code == WRITE:
-            return [copy(error) for _ in self.calls]    # each caller adds a traceback
-        return [UNSURE] * len(self.calls)
-
-    cpdef deliver(self, list results):
-        """Give blocking callers their results."""
+    cpdef wake_threads(self):
+        """Tell the blocking callers that their calls are settled."""
         cdef Call call
-        cdef Py_ssize_t index
-        if len(results) != len(self.calls):
-            raise ValueError(f"{len(results)} results for {len(self.calls)} calls")
-        for index in range(len(self.calls)):
-            call = self.calls[index]
-            call.result = results[index]
+        for call in self.calls:
             if call.waiter is not None:
-                call.waiter.put(call.result)
+                call.waiter.put(None)
 
 
 cpdef list requests_of(list calls, double now):
@@ -414,10 +442,10 @@ cdef class CallBatch:
         return encode_request(groups)
 
     def take(self, message, sender, refusal_of):
-        """Deliver the replies of a KvBatchResponse.
+        """Settle calls with the replies of a KvBatchResponse.
 
         `sender.seen_ts` learns the commit timestamps first. `refusal_of(request, reply)` returns the error of a reply, or None."""
-        cdef list replies, results
+        cdef list replies
         cdef RegionReply reply
         cdef Request request
         replies = decode_response(message)
@@ -432,21 +460,17 @@ cdef class CallBatch:
             # 2. Divide the reply, or its error, among the calls.
             refusal = refusal_of(request, reply) if reply.error else None
             if refusal is not None:
-                results = request.failed(refusal)
+                request.fail(refusal)
             else:
                 self.done += 1
                 if self.write:
                     sender.seen_ts = reply.commit_ts
-                try:
-                    # In a reply, `read_ts` has another meaning than in a request. It is 0 unless the reply is partial,
-                    # and then it is the timestamp at which the rest could be read. Here the calls that lack values go
-                    # on ALONE instead.
-                    results = request.results(packed, partial=reply.read_ts != 0)
-                except Corruption as error:
-                    results = request.failed(error)
+                # In a reply, `read_ts` has another meaning than in a request. It is 0 unless the reply is partial, and then
+                # it is the timestamp at which the rest could be read. Here the calls that lack values get no answer instead.
+                request.answer(packed, partial=reply.read_ts != 0)
 
             # 3. Wake the callers.
-            request.deliver(results)
+            request.wake_threads()
             del self.waiting[number]
 
     cdef bytes collect_piece(self, RegionReply reply):

@@ -40,8 +40,6 @@ LINGER_S = 0.005
 """Maximum time for which an unlocking step waits to join the next batch. It waits only if calls come this often."""
 PIGGYBACK_S = 0.1
 """A call that is in no hurry waits this long for another call to its region."""
-NOT_SENT: Any = object()
-"""The result of a call that a blocking caller leaves to the event loop."""
 _FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
@@ -81,11 +79,11 @@ class _StoreQueue:
 
 
 class Batcher:
-    """Keeps the queues of one client, and decides when each is sent. Only `send` may be called off the event loop."""
+    """Keeps the queues of one client, and decides when each is sent. Only `attempt` may begin off the event loop."""
 
     def __init__(self, sender: Sender) -> None:
-        self.direct: Callable[[Call], Any] = lambda call: NOT_SENT
-        """Sends a call on the thread of a blocking caller, and returns its result."""
+        self.direct: Callable[[Call], None] | None = None
+        """Makes the attempt on the thread of a blocking caller, or leaves the call unsettled if it cannot."""
         self._sender = sender
         self._deadlines = sender.deadlines
         self._clock = sender.pool.clock
@@ -111,17 +109,18 @@ class Batcher:
             assert self._piggyback_timer is not None, "a piggybacked step is never sent"
         self._sender.check()
 
-    async def send(self, call: Call) -> Any:
-        """Make one attempt, and return the result of the call, ALONE or UNSURE."""
+    async def attempt(self, call: Call) -> bool:
+        """Send the call once. Return True if `call.result` is its answer, and False if the caller must try again."""
         if self._deadlines.calls_begin_off_loop and self._deadlines.off_loop():
-            result = NOT_SENT if call.kind is _FOLLOWER_READ else self.direct(call)
-            if isinstance(result, Exception):
-                raise result
-            if result is not NOT_SENT:
-                return result
+            if self.direct is not None and call.kind is not _FOLLOWER_READ:
+                self.direct(call)
+            if call.is_settled:
+                if call.error is not None:
+                    raise call.error
+                return call.is_answered
             await self._deadlines.on_loop()
         try:
-            return await self.submit(call)
+            await self.submit(call)
         except asyncio.CancelledError:
             for task, request in list(self._running.items()):
                 # Looking at the last call first is only a shortcut.
@@ -129,6 +128,12 @@ class Batcher:
                     task.cancel()  # no caller is left, so cancel the request at the store
                     del self._running[task]
             raise
+        return call.is_answered
+
+    async def send(self, call: Call) -> Any:
+        """Attempt the steps of a transaction, and return their answer, ALONE or UNSURE, as `submit` does."""
+        await self.attempt(call)
+        return call.result
 
     def submit(self, call: Call, *, unlocks: bool = False) -> asyncio.Future[Any]:
         """Add a call to the next batch, and return the future of its result. `unlocks` says that it releases locks."""
@@ -243,32 +248,28 @@ class Batcher:
         queue.under_way.discard(task)
         for call in request.calls:
             if not call.waiter.done():
-                call.waiter.set_result(ALONE)
+                call.settle(ALONE)
+                call.waiter.set_result(call.result)
 
     async def _run(self, queue: _StoreQueue, request: Request, began_s: float, *, more: bool) -> None:
         """Send one request of a batch, and give each of its callers a result or an exception."""
-        results: list[Any] = []
         queue.running += 1
         try:
-            results = await self._attempt(request, more)
+            await self._exchange(request, more)
         except Again as again:
-            results = self._results_after(request, again)
+            self._settle_without_effect(request, again)
         except NoKVError as error:
             # A caller that went on alone would only add to the overload. Steps do go on, to finish their commits.
-            is_final = isinstance(error, Overloaded) and _is_read_or_write(request)
-            results = [copy(error) for _ in request.calls] if is_final else request.failed(error)
+            if isinstance(error, Overloaded) and _is_read_or_write(request):
+                for call in request.calls:
+                    call.fail(copy(error))
+            else:
+                request.fail(error)
         except Exception as error:  # a bug must not leave the callers waiting forever
-            results = [error] * len(request.calls)
+            for call in request.calls:
+                call.fail(error)
         finally:
-            for index, call in enumerate(request.calls):
-                if call.waiter.done():
-                    continue
-                if not results:  # this task was cancelled
-                    call.waiter.cancel()
-                elif isinstance(results[index], Exception):
-                    call.waiter.set_exception(results[index])
-                else:
-                    call.waiter.set_result(results[index])
+            _wake_tasks(request)
             task = asyncio.current_task()
             assert task is not None
             self._running.pop(task, None)
@@ -279,7 +280,8 @@ class Batcher:
             elif not self._running:
                 self._clock.stop_if_idle()
 
-    async def _attempt(self, request: Request, more: bool) -> list[Any]:
+    async def _exchange(self, request: Request, more: bool) -> None:
+        """Send the request, and settle its calls with the reply."""
         sender, route, deadline = self._sender, request.route, request.deadline
         if request.kind is _FOLLOWER_READ:
             replica = sender.followers.choose(route, 0)
@@ -297,17 +299,31 @@ class Batcher:
             )
         if request.write:
             sender.seen_ts = reply.commit_ts
-        return request.results(packed, reply.read_ts != 0)
+        request.answer(packed, reply.read_ts != 0)
 
-    def _results_after(self, request: Request, again: Again) -> list[Any]:
-        """Return the results after an attempt without effect. A caller without time for another learns the cause."""
+    def _settle_without_effect(self, request: Request, again: Again) -> None:
+        """Let the callers try again. One that has no time for that learns the cause."""
         self._sender.stats["retries"] += 1
         now = self._deadlines.now()
-        is_plain_call = _is_read_or_write(request)
-        return [
-            self._deadlines.too_late(again.cause) if is_plain_call and call.deadline <= now else ALONE
-            for call in request.calls
-        ]
+        for call in request.calls:
+            if _is_read_or_write(request) and call.deadline <= now:
+                call.fail(self._deadlines.too_late(again.cause))
+            else:
+                call.settle(ALONE)
+
+
+def _wake_tasks(request: Request) -> None:
+    """Complete the futures of the callers that still wait."""
+    for call in request.calls:
+        waiter = call.waiter
+        if waiter.done():
+            continue
+        if not call.is_settled:  # the task of the request was cancelled
+            waiter.cancel()
+        elif call.error is not None:
+            waiter.set_exception(call.error)
+        else:
+            waiter.set_result(call.result)
 
 
 def _is_read_or_write(request: Request) -> bool:

@@ -196,7 +196,7 @@ async def test_a_bug_leaves_nobody_waiting(db: AsyncClusterClient, monkeypatch: 
     async def breaks(*_: Any) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(db.backend.batcher, "_attempt", breaks)
+    monkeypatch.setattr(db.backend.batcher, "_exchange", breaks)
     outcomes = await asyncio.wait_for(puts(db), 10)
     assert {type(outcome) for outcome in outcomes} == {ZeroDivisionError}
 

@@ -57,7 +57,10 @@ def test_a_reader_whose_values_are_missing_or_unread_goes_on_alone():
     find = routes(1, 1, 1).find
     (request,) = requests_of([read_call(CallKind.READ, find, [b"a", b"b"], 5.0) for _ in range(3)], 0.0)
     assert request.key_regions() == ()
-    assert request.results(pack_results([b"1", None, b"1", 0, b"1"]), True) == [[b"1", None], ALONE, ALONE]
+    request.answer(pack_results([b"1", None, b"1", 0, b"1"]), True)
+    assert [call.result for call in request.calls] == [[b"1", None], ALONE, ALONE]
+    assert [call.is_answered for call in request.calls] == [True, False, False]
+    assert all(call.is_settled and call.error is None for call in request.calls)
 
 
 def test_one_call_reads_from_one_store():
@@ -85,15 +88,16 @@ def test_writes_share_a_request_only_within_a_region_and_with_different_keys(see
 def test_a_writer_is_answered_after_the_client_knows_its_timestamp():
     sender, seen = SimpleNamespace(seen_ts=0), []
     call = Call(CallKind.WRITE, routes(1, 1, 1).find(b"a"), (b"a", b"v"), 2, 5.0)
-    call.waiter = SimpleNamespace(put=lambda result: seen.append((result, sender.seen_ts)))
+    call.waiter = SimpleNamespace(put=lambda _: seen.append((call.is_answered, sender.seen_ts)))
     CallBatch([call], 0, 0.0).take(encode_response([RegionReply(1, pack_done(1), 77)]), sender, no_refusal)
-    assert seen == [(None, 77)]
+    assert seen == [(True, 77)]
 
 
 def test_each_writer_gets_its_own_error():
     route = routes(1, 1, 1).find(b"a")
     (request,) = requests_of([Call(CallKind.WRITE, route, (key, None), 1, 5.0) for key in (b"a", b"b")], 0.0)
-    first, second = request.failed(Indeterminate("no answer"))
+    request.fail(Indeterminate("no answer"))
+    first, second = (call.error for call in request.calls)
     assert type(first) is type(second) is Indeterminate and first is not second
 
 
