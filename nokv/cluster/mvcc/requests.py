@@ -134,7 +134,11 @@ class Step:
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        """Return the step with these fields. Those that its kind does not use are ignored."""
+        """Return the step with these fields. Those that its kind does not use are ignored.
+
+        The frequent kinds assign their fields one by one, because a constructor call with keywords costs more than all
+        the rest of the decoding.
+        """
         return cls(fields.start_ts, fields.mutations)
 
 
@@ -189,16 +193,16 @@ class CommitAtOnce(WriteStep):
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        return cls(
-            fields.start_ts,
-            fields.mutations,
-            waits_for_locks=fields.flag,
-            value_ttl_ms=fields.first,
-            after_ts=fields.second,
-            expiries=fields.expiries,
-            checks=fields.checks,
-            declared_ts=fields.declared_ts,
-        )
+        step = cls.__new__(cls)
+        step.start_ts = fields.start_ts
+        step.mutations = fields.mutations
+        step.waits_for_locks = fields.flag
+        step.value_ttl_ms = fields.first
+        step.after_ts = fields.second
+        step.expiries = fields.expiries
+        step.checks = fields.checks
+        step.declared_ts = fields.declared_ts
+        return step
 
 
 @dataclass(slots=True, kw_only=True)
@@ -235,18 +239,18 @@ class Prewrite(WriteStep):
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        return cls(
-            fields.start_ts,
-            fields.mutations,
-            waits_for_locks=fields.flag,
-            after_ts=fields.second,
-            expiries=fields.expiries,
-            checks=fields.checks,
-            declared_ts=fields.declared_ts,
-            primary=fields.primary,
-            lock_ttl_ms=fields.lock_ttl_ms,
-            secondaries=fields.secondaries,
-        )
+        step = cls.__new__(cls)
+        step.start_ts = fields.start_ts
+        step.mutations = fields.mutations
+        step.waits_for_locks = fields.flag
+        step.after_ts = fields.second
+        step.expiries = fields.expiries
+        step.checks = fields.checks
+        step.declared_ts = fields.declared_ts
+        step.primary = fields.primary
+        step.lock_ttl_ms = fields.lock_ttl_ms
+        step.secondaries = fields.secondaries
+        return step
 
 
 @dataclass(slots=True, kw_only=True)
@@ -265,7 +269,12 @@ class CommitLocks(Step):
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        return cls(fields.start_ts, fields.mutations, records_outcome=fields.flag, commit_ts=fields.first)
+        step = cls.__new__(cls)
+        step.start_ts = fields.start_ts
+        step.mutations = fields.mutations
+        step.records_outcome = fields.flag
+        step.commit_ts = fields.first
+        return step
 
 
 @dataclass(slots=True)
@@ -366,13 +375,13 @@ class PutIfVersion(Step):
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        return cls(
-            fields.start_ts,
-            fields.mutations,
-            expected_version=fields.first,
-            expected_token=fields.second if fields.flag else None,
-            expiries=fields.expiries,
-        )
+        step = cls.__new__(cls)
+        step.start_ts = fields.start_ts
+        step.mutations = fields.mutations
+        step.expected_version = fields.first
+        step.expected_token = fields.second if fields.flag else None
+        step.expiries = fields.expiries
+        return step
 
 
 @dataclass(slots=True, kw_only=True)
@@ -404,9 +413,13 @@ class Add(Step):
 
     @classmethod
     def decode(cls, fields: StepFields) -> Self:
-        return cls(
-            fields.start_ts, fields.mutations, is_int64=fields.flag, value_ttl_ms=fields.first, after_ts=fields.second
-        )
+        step = cls.__new__(cls)
+        step.start_ts = fields.start_ts
+        step.mutations = fields.mutations
+        step.is_int64 = fields.flag
+        step.value_ttl_ms = fields.first
+        step.after_ts = fields.second
+        return step
 
 
 @dataclass(slots=True, kw_only=True)
