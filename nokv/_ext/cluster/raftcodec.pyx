@@ -10,7 +10,6 @@ cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongAndOverflow
-from cpython.object cimport Py_TYPE, PyTypeObject
 from cpython.ref cimport PyObject, Py_INCREF, Py_XDECREF
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
@@ -20,25 +19,10 @@ from nokv._ext.base.codec cimport (
 )
 from nokv._ext.base.crc32c cimport crc32c
 
-from types import MemberDescriptorType
-
 from nokv.errors import Corruption
 
 cdef extern from "Python.h":
     int _PyBytes_Resize(PyObject** bytes, Py_ssize_t size) except -1
-    object PyType_GenericAlloc(PyTypeObject* cls, Py_ssize_t items)
-
-cdef extern from "structmember.h":
-    """#define nokv_slot_offset(descriptor) (((PyMemberDescrObject*)(descriptor))->d_member->offset)"""
-    Py_ssize_t slot_offset "nokv_slot_offset"(object descriptor) noexcept
-
-cdef enum:                      # the fields of an Entry
-    ENTRY_TERM, ENTRY_INDEX, ENTRY_KIND, ENTRY_DATA, ENTRY_FIELDS
-
-cdef enum:                      # the fields of a Message
-    MESSAGE_TYPE, MESSAGE_TO, MESSAGE_SENDER, MESSAGE_TERM, MESSAGE_LOG_TERM, MESSAGE_INDEX, MESSAGE_ENTRIES
-    MESSAGE_COMMIT, MESSAGE_VOTE, MESSAGE_SNAPSHOT, MESSAGE_REJECT, MESSAGE_REJECT_HINT, MESSAGE_CONTEXT
-    MESSAGE_RESPONSES, MESSAGE_FIELDS
 
 cdef enum:
     VERSION = 1
@@ -211,7 +195,7 @@ cdef uint64_t unusual_numeric(object value, str field) except? 0xFFFFFFFFFFFFFFF
         raise ValueError(f"raft codec: {field} is {value!r}, not a number of 64 bits") from None
 
 
-cdef int put_entries(Out out, _Slotted fields, object entries) except -1:
+cdef int put_entries(Out out, object entries) except -1:
     """Write a count, and then the term, index, kind and data of each entry. Room is made once for each entry."""
     cdef uint64_t term, index
     cdef size_t size
@@ -219,10 +203,10 @@ cdef int put_entries(Out out, _Slotted fields, object entries) except -1:
     cdef uint8_t* position
     put_number(out, <uint64_t>len(entries))
     for entry in entries:
-        term = numeric(fields.get(entry, ENTRY_TERM), "entry.term")
-        index = numeric(fields.get(entry, ENTRY_INDEX), "entry.index")
-        kind = number_of(fields.get(entry, ENTRY_KIND))
-        data = fields.get(entry, ENTRY_DATA)
+        term = numeric(entry.term, "entry.term")
+        index = numeric(entry.index, "entry.index")
+        kind = number_of(entry.kind)
+        data = entry.data
         size = data_size(data, DATA_MAX, "entry.data")
         out.room(ENTRY_HEADER_MAX + size)
         position = out.data + out.used
@@ -327,61 +311,20 @@ cdef class Input:
         return tuple(found)
 
 
-@cython.final
-cdef class _Slotted:
-    """Reads and fills the slots of a dataclass by their position.
-
-    Looking up each attribute by its name, or calling `__init__`, would take longer than all the rest of the codec."""
-
-    cdef type cls
-    cdef tuple names
-    cdef Py_ssize_t[<int>MESSAGE_FIELDS] offsets
-
-    def __cinit__(self, type cls not None, int count):
-        self.cls, self.names = cls, tuple(cls.__slots__)
-        if len(self.names) != count or count > MESSAGE_FIELDS:
-            raise TypeError(f"{cls.__name__} has {len(self.names)} fields, not {count}")
-        for position, name in enumerate(self.names):
-            slot = getattr(cls, name)
-            if not isinstance(slot, MemberDescriptorType) or slot.__objclass__ is not cls:
-                raise TypeError(f"{slot!r} is not a slot of {cls.__name__}")
-            self.offsets[position] = slot_offset(slot)
-
-    cdef inline PyObject** slot(self, object item, int field) noexcept:
-        return <PyObject**>(<char*><PyObject*>item + self.offsets[field])
-
-    cdef inline object get(self, object item, int field):
-        if Py_TYPE(item) == <PyTypeObject*>self.cls and self.slot(item, field)[0] != NULL:
-            return <object>self.slot(item, field)[0]
-        return self.get_by_name(item, field)
-
-    cdef object get_by_name(self, object item, int field):
-        return getattr(item, self.names[field])
-
-    cdef inline object new(self):
-        """Return an instance with empty slots. The caller fills each of them once."""
-        return PyType_GenericAlloc(<PyTypeObject*>self.cls, 0)
-
-    cdef inline void fill(self, object item, int field, object value) noexcept:
-        Py_INCREF(value)
-        self.slot(item, field)[0] = <PyObject*>value
-
-
 cdef class RaftCodec:
     """Encodes and decodes the given value classes. It keeps no state between calls, so any thread may use it.
 
     `message_types` and `entry_kinds` are indexed by wire number; None marks a number that must not be sent.
     """
 
-    cdef _Slotted message_class, entry_class
-    cdef object snapshot_class, metadata_class, conf_state_class, hard_state_class
+    cdef object message_class, entry_class, snapshot_class, metadata_class, conf_state_class, hard_state_class
     cdef tuple message_types, entry_kinds
 
     def __init__(
         self, *, message, entry, snapshot, metadata, conf_state, hard_state, tuple message_types, tuple entry_kinds
     ):
-        self.message_class = _Slotted(message, MESSAGE_FIELDS)
-        self.entry_class = _Slotted(entry, ENTRY_FIELDS)
+        self.message_class = message
+        self.entry_class = entry
         self.snapshot_class = snapshot
         self.metadata_class = metadata
         self.conf_state_class = conf_state
@@ -395,7 +338,6 @@ cdef class RaftCodec:
         cdef Out out = Out()
         cdef Py_ssize_t entries = 0
         cdef int flags, kind
-        cdef _Slotted fields = self.message_class
         if len(messages) > MESSAGES_MAX:
             raise ValueError(f"raft codec: {len(messages)} messages, at most {MESSAGES_MAX} in one batch")
         out.limit = min(bytes_max, <size_t>PAYLOAD_MAX) + ENTRY_HEADER_MAX
@@ -403,50 +345,51 @@ cdef class RaftCodec:
         out.start(448 if len(messages) == 1 else 128 * len(messages) + 64)
         out.used = BATCH_HEADER
         for group_id, message in messages:
-            kind = number_of(fields.get(message, MESSAGE_TYPE))
+            kind = number_of(message.type)
             if kind >= len(self.message_types) or self.message_types[kind] is None:
                 raise ValueError(f"raft codec: {message.type!r} does not travel between processes")
-            if fields.get(message, MESSAGE_RESPONSES):
+            if message.responses:
                 raise ValueError("raft codec: responses do not travel between processes")
 
             # Fields that are usually empty are written only if their flag is set.
+            message_entries = message.entries
             flags = 0
-            if fields.get(message, MESSAGE_REJECT):
+            if message.reject:
                 flags |= FLAG_REJECT
-            if fields.get(message, MESSAGE_ENTRIES):
+            if message_entries:
                 flags |= FLAG_ENTRIES
-            if fields.get(message, MESSAGE_SNAPSHOT) is not None:
+            if message.snapshot is not None:
                 flags |= FLAG_SNAPSHOT
-            if fields.get(message, MESSAGE_CONTEXT):
+            if message.context:
                 flags |= FLAG_CONTEXT
-            if fields.get(message, MESSAGE_REJECT_HINT):
+            if message.reject_hint:
                 flags |= FLAG_REJECT_HINT
-            if fields.get(message, MESSAGE_VOTE):
+            if message.vote:
                 flags |= FLAG_VOTE
 
             put_byte(out, kind)
             put_byte(out, flags)
             put_number(out, numeric(group_id, "group_id"))
-            put_number(out, numeric(fields.get(message, MESSAGE_TO), "message.to"))
-            put_number(out, numeric(fields.get(message, MESSAGE_SENDER), "message.sender"))
-            put_number(out, numeric(fields.get(message, MESSAGE_TERM), "message.term"))
-            put_number(out, numeric(fields.get(message, MESSAGE_LOG_TERM), "message.log_term"))
-            put_number(out, numeric(fields.get(message, MESSAGE_INDEX), "message.index"))
-            put_number(out, numeric(fields.get(message, MESSAGE_COMMIT), "message.commit"))
+            put_number(out, numeric(message.to, "message.to"))
+            put_number(out, numeric(message.sender, "message.sender"))
+            put_number(out, numeric(message.term, "message.term"))
+            put_number(out, numeric(message.log_term, "message.log_term"))
+            put_number(out, numeric(message.index, "message.index"))
+            put_number(out, numeric(message.commit, "message.commit"))
             if flags & FLAG_REJECT_HINT:
-                put_number(out, numeric(fields.get(message, MESSAGE_REJECT_HINT), "message.reject_hint"))
+                put_number(out, numeric(message.reject_hint, "message.reject_hint"))
             if flags & FLAG_VOTE:
-                put_number(out, numeric(fields.get(message, MESSAGE_VOTE), "message.vote"))
+                put_number(out, numeric(message.vote, "message.vote"))
             if flags & FLAG_CONTEXT:
-                put_data(out, fields.get(message, MESSAGE_CONTEXT), CONTEXT_MAX, "message.context")
+                put_data(out, message.context, CONTEXT_MAX, "message.context")
             if flags & FLAG_SNAPSHOT:
                 put_metadata(out, message.snapshot.metadata)
                 put_data(out, message.snapshot.data, DATA_MAX, "snapshot.data")
             if flags & FLAG_ENTRIES:
-                entries += len(fields.get(message, MESSAGE_ENTRIES))
+                entries += len(message_entries)
                 if entries > ENTRIES_MAX:
                     raise ValueError(f"raft codec: more than {ENTRIES_MAX} entries in one batch")
-                put_entries(out, self.entry_class, fields.get(message, MESSAGE_ENTRIES))
+                put_entries(out, message_entries)
         if out.used > min(bytes_max, <size_t>PAYLOAD_MAX):
             raise ValueError(f"raft codec: {out.used} bytes, at most {min(bytes_max, <size_t>PAYLOAD_MAX)} in one batch")
 
@@ -512,14 +455,10 @@ cdef class RaftCodec:
         if flags & FLAG_ENTRIES:
             entries = self._entries(source, entries_total)
 
-        # These must be in the order of the MESSAGE_ constants, which is that of the class's slots.
-        cdef tuple values = (
+        message = self.message_class(
             message_type, to, sender, term, log_term, index, entries, commit, vote, snapshot,
             bool(flags & FLAG_REJECT), reject_hint, context, [],
         )
-        message = self.message_class.new()
-        for i in range(<uint64_t>MESSAGE_FIELDS):
-            self.message_class.fill(message, <int>i, values[i])
         return group_id, message
 
     cdef list _entries(self, Input source, uint64_t* total):
@@ -527,18 +466,15 @@ cdef class RaftCodec:
         cdef uint64_t i
         cdef int kind
         cdef list found = []
-        cdef _Slotted fields = self.entry_class
         total[0] += n
         for i in range(n):
-            entry = fields.new()
-            fields.fill(entry, ENTRY_TERM, source.number("entry.term"))
-            fields.fill(entry, ENTRY_INDEX, source.number("entry.index"))
+            term = source.number("entry.term")
+            index = source.number("entry.index")
             kind = source.byte("entry.kind")
             if kind >= len(self.entry_kinds) or self.entry_kinds[kind] is None:
                 raise source.error(f"entry.kind {kind}")
-            fields.fill(entry, ENTRY_KIND, self.entry_kinds[kind])
-            fields.fill(entry, ENTRY_DATA, source.data(DATA_MAX, "entry.data"))
-            found.append(entry)
+            data = source.data(DATA_MAX, "entry.data")
+            found.append(self.entry_class(term, index, self.entry_kinds[kind], data))
         return found
 
     cdef object _metadata(self, Input source):
@@ -582,7 +518,7 @@ cdef class RaftCodec:
             first = i
             target = 0
             while i < n and i - first < ENTRIES_MAX and (i == first or target < RECORD_TARGET):
-                target += <size_t>len(self.entry_class.get(entries[i], ENTRY_DATA)) + ENTRY_HEADER_MAX
+                target += <size_t>len(entries[i].data) + ENTRY_HEADER_MAX
                 i += 1
             out.start(target + 64)
             put_byte(out, VERSION)
@@ -590,7 +526,7 @@ cdef class RaftCodec:
             put_number(out, numeric(group_id, "group_id"))
             if hard_state is not None and i == n:
                 put_hard_state(out, hard_state)
-            put_entries(out, self.entry_class, entries[first:i])
+            put_entries(out, entries[first:i])
             records.append((TYPE_ENTRIES, out.finish()))
         return records
 

@@ -4,8 +4,6 @@ Pure: it does no IO, and any thread may use it. The layouts are in docs/internal
 raft_log.md.
 """
 
-import dataclasses
-
 from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, RaftCodec
 from nokv.cluster.raft.types import (
     ConfState,
@@ -48,34 +46,6 @@ MESSAGE_BYTES_FIXED = 64
 ENTRY_BYTES_FIXED = 24
 # The overhead of the largest number of entries must not fill a batch by itself.
 assert BATCH_ENTRIES_MAX * ENTRY_BYTES_FIXED < BATCH_BYTES_MAX
-
-# The compiled codec fills these classes by position, so a change in their field order must be detected.
-_EXPECTED_FIELDS: dict[type, tuple[str, ...]] = {
-    Message: (
-        "type",
-        "to",
-        "sender",
-        "term",
-        "log_term",
-        "index",
-        "entries",
-        "commit",
-        "vote",
-        "snapshot",
-        "reject",
-        "reject_hint",
-        "context",
-        "responses",
-    ),
-    Entry: ("term", "index", "kind", "data"),
-    HardState: ("term", "vote", "commit"),
-    SnapshotMetadata: ("index", "term", "conf_state"),
-    RaftSnapshot: ("metadata", "data"),
-    ConfState: ("voters", "learners", "voters_outgoing", "learners_next", "auto_leave"),
-}
-for _class, _names in _EXPECTED_FIELDS.items():
-    if tuple(field.name for field in dataclasses.fields(_class)) != _names:
-        raise TypeError(f"{_class.__name__} changed its fields: raftcodec.pyx and its format page must follow")
 
 CODEC = RaftCodec(
     message=Message,
