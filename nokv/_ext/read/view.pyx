@@ -88,6 +88,13 @@ _KNOBS = {"KEY_KEPT_MAX": <size_t>&KEY_KEPT_MAX}
 
 SEQUENCE_MAX = (1 << 56) - 1
 
+cdef uint64_t walkers_made = 0
+
+
+def count_walkers():
+    """Return how often a scan of this process could not reuse the cursors of an earlier one. This is for tests."""
+    return walkers_made
+
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class View:
@@ -728,6 +735,7 @@ cdef class Store:
         """Return a walker, which is a cursor with the buffers of a scan. The caller returns it with `View.give_back`.
 
         It applies the range deletes up to `sequence`, so a reader that can meet none passes 0."""
+        global walkers_made
         cdef Walker* walker
         settle_all(view)
         walker, view.idle = view.idle, NULL
@@ -737,6 +745,7 @@ cdef class Store:
                 raise MemoryError()
         try:
             if walker.c == NULL:
+                walkers_made += 1
                 walker.c = self.open_raw_cursor(view)
             # A cursor that applies range deletes is made for one sequence, so it cannot be reused.
             walker.kept = sequence == 0 or not has_range_deletes(view)

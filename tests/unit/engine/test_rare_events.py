@@ -8,6 +8,7 @@ import os
 import pytest
 
 import nokv
+from nokv._ext.read.view import count_walkers
 from nokv.engine.compaction import cleanup
 from tests.support.waiting import until
 from tests.unit.engine.stepped_db import SteppedDB
@@ -100,3 +101,17 @@ def test_a_scan_beside_a_range_delete_does_not_look_into_it(stepped):
         assert len(list(db.scan(b"090", reverse=reverse))) == 10
         assert db.passed == before
         assert sorted(db.scan(b"019", b"091", values=False, reverse=reverse)) == [b"019", b"050", b"090"]
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+@pytest.mark.parametrize(("start", "end", "rows"), [(b"010", b"020", 10), (b"015", b"095", 10), (b"030", b"040", 0)])
+def test_scans_beside_and_across_a_range_delete_reuse_their_cursors(stepped, flushed, start, end, rows):
+    db = stepped.db
+    db.delete_range(b"020", b"090")
+    if flushed:
+        db.flush()
+    before = count_walkers()
+    for reverse in (False, True) * 5:
+        assert len(list(db.scan(start, end, reverse=reverse))) == db.count(start, end) == rows
+        assert len(list(db.scan(start, end, reverse=reverse, limit=3))) == min(rows, 3)
+    assert range_deletes(db) == 1 and count_walkers() - before == 1
