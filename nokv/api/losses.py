@@ -35,6 +35,9 @@ QUICK_ATTEMPTS, QUICK_S = 7, 0.001
 """Quicker attempts cost less than a claim, so they go on until this many have been lost, and have taken this long."""
 REMOTE_QUICK_ATTEMPTS = 14
 """The same for a cluster, where a claim costs several requests, and more for every write that it holds up."""
+CROWDED_S, CROWDED_PAUSE_S_MAX = 10.0, 1.0
+"""While the queue is crowded, a call gets priority only after CROWDED_S, or when half of its attempts are gone. Its
+pauses keep growing meanwhile."""
 LONG_S = 10.0
 """An attempt that takes this long is lost only once without priority."""
 HOLD_S, HOLD_S_MAX = 2.0, 3600.0
@@ -61,7 +64,7 @@ class Losses:
     """The lost attempts of one call of `run`. All ranges are of stored keys, and all times of one monotonic clock.
 
     `family_of(key)` returns the range of a key's family. An `attempts_max` of None means that it never gives up.
-    `count` attempts have been lost already."""
+    `count` attempts have been lost already. `is_crowded()` says whether a further claim would slow all others down."""
 
     def __init__(
         self,
@@ -72,6 +75,7 @@ class Losses:
         count: int = 0,
         has_priority: bool = True,
         quick_attempts: int = QUICK_ATTEMPTS,
+        is_crowded: Callable[[], bool] = lambda: False,
     ) -> None:
         self.count = count
         self.wants_priority = False
@@ -84,6 +88,8 @@ class Losses:
         self._used: list[Range] = []  # the ranges that the attempts without priority have used
         self._longest_s = 0.0
         self._quick_attempts = quick_attempts
+        self._is_crowded = is_crowded
+        self._pause_s_max = PAUSE_S_MAX
         self._wasted_s = 0.0  # the time of all attempts, without the pauses between them
         self._function_s = math.inf  # the shortest time of a function that has run to its end
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
@@ -101,7 +107,7 @@ class Losses:
         """The longest pause before an attempt without priority, for a call that cannot take turns with its rivals.
 
         Calls of several processes that all tried again at once would lose so quickly that each would need priority."""
-        return 0.0 if self.count < 2 else min(PAUSE_S * 3.0 ** min(self.count - 2, 10), PAUSE_S_MAX)
+        return 0.0 if self.count < 2 else min(PAUSE_S * 3.0 ** min(self.count - 2, 10), self._pause_s_max)
 
     @property
     def refused_s(self) -> float:
@@ -137,19 +143,30 @@ class Losses:
             self._extend_claim(used)
         elif self._has_priority:
             self._used += used
-            if self._is_due():
+            if self._is_due() and not self._gives_way_to_crowd(age_s):
                 self.wants_priority = True
                 self.claim, self._used = merged(self._used), []
 
+    @property
+    def _has_few_attempts_left(self) -> bool:
+        return self._attempts_max is not None and 2 * self.count >= self._attempts_max
+
     def _is_due(self) -> bool:
-        """Return True if the next attempt gets priority."""
+        """Return True if the call has lost enough to ask for priority."""
         if self.count < FREE_ATTEMPTS:
             return self._longest_s >= LONG_S
-        if self._attempts_max is not None and 2 * self.count >= self._attempts_max:
+        if self._has_few_attempts_left:
             return True
         if self._wasted_s >= (SLOW_S if self.count < self._quick_attempts else QUICK_S):
             return True
         return WASTED_S <= self.count * self._function_s < math.inf
+
+    def _gives_way_to_crowd(self, age_s: float) -> bool:
+        """Return True if the call must put its claim off. It then pauses for longer."""
+        if age_s >= CROWDED_S or self._has_few_attempts_left or not self._is_crowded():
+            return False
+        self._pause_s_max = CROWDED_PAUSE_S_MAX
+        return True
 
     def _is_hopeless(self, age_s: float) -> bool:
         if self._attempts_max is None:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, cast
 
 from nokv._ext.base.budget import refuse_inline
@@ -24,7 +25,8 @@ class Attempts:
         self._db = db
         self._claims: Claims = db._claims
         self._attempt_began_s = began_ns / 1e9
-        self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost)
+        is_crowded = partial(self._claims.is_crowded, db)
+        self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost, is_crowded=is_crowded)
         self._turn = Turn(self._claims.turns)
         self._contended: list[bytes] = []  # the keys for which the next attempt takes its turn
         self._claim: Ticket | None = None  # None until the call asks for priority

@@ -35,6 +35,10 @@ class Claims(WaitingQueue):
     def is_empty(self) -> bool:
         return not self.queue.claims.tickets
 
+    def is_crowded(self, db: Any) -> bool:
+        """Return True if a further claim would slow all others down. This never waits."""
+        return False
+
     def admit(self, db: Any, batch: WriteBatch, arrival: int) -> int:
         """Wait for the claims that held a key of the batch at the write's `arrival`. Return that, which is now if 0."""
         if self.is_nested:

@@ -98,3 +98,19 @@ def test_a_call_gives_up_when_its_attempts_keep_outlasting_their_claims():
         for number in range(1, 10):
             lose(losses, number, b"ak", attempt_s=losses.hold_s + 0.1 if losses.wants_priority else 0.1)
     assert "must not wait" in raised.value.hint
+
+
+@pytest.mark.parametrize(("attempts_max", "crowded_s", "losses_needed"), [(1000, 5, 5), (1000, 99, 10), (8, 99, 4)])
+def test_a_crowd_puts_priority_off_for_a_limited_time(attempts_max, crowded_s, losses_needed):
+    losses = Losses(attempts_max, 0.0, one, is_crowded=lambda: losses.count < crowded_s)
+    for now_s in range(1, losses_needed + 1):
+        assert not losses.wants_priority
+        lose(losses, now_s, b"k")
+    assert losses.wants_priority and losses.claim == [one(b"k")]
+
+
+def test_pauses_keep_growing_beside_a_crowd():
+    losses = Losses(1000, 0.0, one, is_crowded=lambda: True)
+    for _ in range(9):
+        lose(losses, 1.0, b"k")
+    assert losses.pause_s == 1.0

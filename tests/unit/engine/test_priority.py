@@ -340,3 +340,16 @@ def test_another_member_is_woken_when_a_claim_ends(memory_path, monkeypatch, wai
     opened = partial(nokv.open, memory_path, shared=True, durability="process")
     with opened() as db, opened() as other:
         with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result(8)
+
+
+def test_the_claims_of_several_other_members_are_a_crowd(memory_path):
+    with contextlib.ExitStack() as stack:
+        db, *others = [stack.enter_context(nokv.open(memory_path, shared=True)) for _ in range(shared_claims.CROWD + 1)]
+        claims = [Ticket(rank, [(b"\0k", b"\0k\0")], 300) for rank in range(2, 2 + len(others))]
+        db._claims.take(db, Ticket(1, [(b"\0a", b"\0a\0")], 300))
+        for number, other in enumerate(others):
+            assert not db._attempts(None, 0)._losses._is_crowded()
+            other._claims.take(other, claims[number])
+        assert db._attempts(None, 0)._losses._is_crowded()
+        others[0]._claims.release(others[0], claims[0])
+        assert not db._attempts(None, 0)._losses._is_crowded()
