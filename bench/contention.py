@@ -5,7 +5,7 @@
 Each caller makes transfers between two random keys, or adds to the only key. All callers start together. In half of
 the rows the function sleeps between its reads and its writes. The time is that of the callers, of a shared directory's
 helper, and of the coordinator and the store of a cluster. It leaves out their start. A row is stopped after
-LIMIT_S, and its remaining calls count as failed.
+LIMIT_S, and its remaining calls count as failed. It gets no further rounds once it has used that much in all.
 
 Each release runs this file as a script, so it imports nothing else from `bench`.
 """
@@ -38,8 +38,11 @@ ROWS = (
     "threads:5:1",
     "threads:50:20",
     "threads:500:1000",
+    "threads:2000:20",
+    "threads:2000:1000",
     "processes:5:1",
     "processes:10:20",
+    "processes:100:20",
 )
 """The kind and number of the callers, and the number of keys."""
 WAIT_S = 0.002
@@ -193,7 +196,8 @@ def with_processes(row: Row, place: str, marker: str) -> tuple[float, int]:
         with open_store(row, place) as db:
             calls = row.draw(caller)
             barrier.wait()
-            make_calls(db, row._replace(wait_s=WAIT_S), [[b"warm"]] * 3)  # A first conflict imports modules.
+            # A first conflict imports modules, so groups of five processes have one beforehand.
+            make_calls(db, row._replace(wait_s=WAIT_S), [[b"warm %d" % (caller // 5)]] * 3)
             barrier.wait()
             barrier.wait()
             failed.put(make_calls(db, row, calls))
@@ -243,11 +247,12 @@ def running_cluster(folder: str) -> Iterator[str]:
         yield address
 
 
-def measure(rows: list[Row], folder: str) -> None:
-    """Print the processor time and the failed calls of each row. All rows have the same kind of store."""
+def measure(store: str, folder: str) -> None:
+    """Read rows of one kind of store from standard input, and print the processor time and the failed calls of each."""
     callers = {"tasks": with_tasks, "threads": with_threads, "processes": with_processes}
-    with running_cluster(folder) if rows[0].store == "cluster" else contextlib.nullcontext() as address:
-        for number, row in enumerate(rows):
+    with running_cluster(folder) if store == "cluster" else contextlib.nullcontext() as address:
+        for number, line in enumerate(sys.stdin):
+            row = Row(*json.loads(line))
             place = address or f"{folder}/{number}"
             with open_store(row, place) as db:
                 before = sum(map(int, db.scan(b"0", b":", keys=False)))
@@ -260,13 +265,39 @@ def measure(rows: list[Row], folder: str) -> None:
 
 
 # -- the comparison ---------------------------------------------------------------------------------------------------
-def results_of(python: str, rows: list[Row], rounds: int) -> list[tuple[float, int]]:
-    """Return the least time of each row, and its failed calls in all rounds."""
+type Result = tuple[float, int]
+"""The processor time of a row, and the number of its calls that have failed."""
+
+
+@contextlib.contextmanager
+def release(python: str, store: str) -> Iterator[Callable[[Row], Result]]:
+    """Start a process of one release, and yield a function that lets it measure a row."""
+
+    def result_of(row: Row) -> Result:
+        assert process.stdin is not None and process.stdout is not None
+        print(json.dumps(row), file=process.stdin, flush=True)
+        if not (line := process.stdout.readline()):
+            raise RuntimeError(f"{python} has failed at {row}")
+        spent_s, failed = json.loads(line)
+        return spent_s, failed
+
     with tempfile.TemporaryDirectory() as folder:
-        command = [python, "-P", __file__, "--measure", json.dumps(rows * rounds), folder]
-        results = list(map(json.loads, subprocess.check_output(command, cwd=folder).splitlines()))
-    by_row = [results[position :: len(rows)] for position in range(len(rows))]
-    return [(min(spent_s for spent_s, _ in each), sum(failed for _, failed in each)) for each in by_row]
+        command = [python, "-P", __file__, "--measure", store, folder]
+        with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+            yield result_of
+
+
+def compare(row: Row, releases: list[Callable[[Row], Result]], rounds: int) -> list[Result]:
+    """Return the least time of each release, and its failed calls in all rounds.
+
+    The releases take turns, because the speed of a shared machine changes within seconds."""
+    results: list[list[Result]] = [[] for _ in releases]
+    for _ in range(rounds):
+        for result_of, so_far in zip(releases, results, strict=True):
+            so_far.append(result_of(row))
+        if sum(spent_s for so_far in results for spent_s, _ in so_far) > LIMIT_S:
+            break
+    return [(min(spent_s for spent_s, _ in each), sum(failed for _, failed in each)) for each in results]
 
 
 def main() -> None:
@@ -274,7 +305,7 @@ def main() -> None:
     parser.add_argument("other_python", help="The interpreter that has the other release.")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES)
     parser.add_argument("--rows", nargs="+", default=ROWS, metavar="KIND:CALLERS:KEYS")
-    parser.add_argument("--rounds", type=int, default=1, help="Measure each row this often, and take the least time.")
+    parser.add_argument("--rounds", type=int, default=5, help="Take the least time of this many measurements.")
     arguments = parser.parse_args()
 
     print("| store | callers | keys | wait | other, s | this, s | ratio | failed calls, other / this |")
@@ -288,18 +319,16 @@ def main() -> None:
         ]
         if not rows:
             continue
-        others = results_of(arguments.other_python, rows, arguments.rounds)
-        ours = results_of(sys.executable, rows, arguments.rounds)
-        for row, (other_s, other_failed), (own_s, own_failed) in zip(rows, others, ours, strict=True):
-            callers, wait = f"{row.callers:,} {row.kind}", "yes" if row.wait_s else "no"
-            times = f"{other_s:.3f} | {own_s:.3f} | {own_s / other_s:.2f}"
-            print(
-                f"| {store} | {callers} | {row.keys:,} | {wait} | {times} | {other_failed} / {own_failed} |", flush=True
-            )
+        with release(arguments.other_python, store) as other, release(sys.executable, store) as own:
+            for row in rows:
+                (other_s, other_failed), (own_s, own_failed) = compare(row, [other, own], arguments.rounds)
+                shape = f"{store} | {row.callers:,} {row.kind} | {row.keys:,} | {'yes' if row.wait_s else 'no'}"
+                times = f"{other_s:.3f} | {own_s:.3f} | {own_s / other_s:.2f}"
+                print(f"| {shape} | {times} | {other_failed} / {own_failed} |", flush=True)
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--measure"]:
-        measure([Row(*fields) for fields in json.loads(sys.argv[2])], sys.argv[3])
+        measure(*sys.argv[2:])
     else:
         main()

@@ -29,7 +29,7 @@ ARGUMENTS = {
     "backup_follow": "--seconds 0.5 --rounds 1 --replay-seconds 20",
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",
-    "contention": "{python} --rows tasks:5:1 threads:5:1 processes:2:1",
+    "contention": "{python} --rows tasks:5:1 threads:5:1 processes:2:1 --rounds 1",
     "counter": "--seconds 0.1 --rounds 1",
     "data_commands": "--rows 5000 --rounds 1",
     "grpc_data": "--seconds 0.1 --rounds 1",

@@ -4,8 +4,8 @@
 
 Each event has a directory of its own, or a family of its own in one cluster. The next events happen while the five
 seconds of an earlier one pass, so the waits overlap, except on etcd, which has no families. A figure is the processor
-time of this process and of the stores. It is measured against a *yardstick*, a directory to which nothing happens. The
-table has the ratio of the figures after and before the event.
+time of this process and of the stores. It is measured against a *yardstick*, a second database of the same kind to
+which nothing happens. The table has the ratio of the figures after and before the event.
 """
 
 import argparse
@@ -257,7 +257,7 @@ async def subjects(handle: str, names: list[str], folder: Path, many: int) -> As
                 limits |= {"batch_keys": 100, "has_families": False}
             db = stack.enter_context(nokv.connect(address, timeout_s=120))
             opened = await stack.enter_async_context(nokv.connect_async(address, timeout_s=120))
-            found = [Subject(name, db, opened, many, calls=3, rounds=15, **limits) for name in names]
+            found = [Subject(name, db, opened, many, calls=4, rounds=15, **limits) for name in names]
         for subject in found:
             stack.enter_context(subject.kept)
         yield found
@@ -274,7 +274,7 @@ async def run_events(handle: str, options: argparse.Namespace, folder: Path) -> 
         subject.kept.close()
 
     async with (
-        subjects("directory", ["yardstick"], folder / "yardstick", 0) as (yardstick,),
+        subjects(handle, ["yardstick"], folder / "yardstick", 0) as (yardstick,),
         subjects(handle, names, folder / handle, options.keys) as found,
     ):
         yardstick.put_all(KEYS)
