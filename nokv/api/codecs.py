@@ -4,6 +4,7 @@
 of numpy. Each is loaded on first use.
 """
 
+import enum
 import sys
 import typing
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from nokv.api.aliases import without_alias
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.parts import Parts
+    from nokv._ext.typed.parts import Part, Parts
 
 _OTHERS = "a module such as json, or a pair of functions (encode, decode)"
 
@@ -26,39 +27,102 @@ class Codec(NamedTuple):
     decode: Callable[[bytes], Any]
     encode_bound: Callable[[Any], bytes] | None = None  # keys only: it also takes the beginning of a key
     find_times: Callable[[bytes], list[int]] | None = None  # keys with datetimes only: their offsets in a bound
+    is_record: bool = False  # values only: it writes JSON by the annotations of a class
 
 
 def key_codec(kind: Any) -> Codec:
     """Return the codec for `typed(key=kind)`. Raise UsageError if there is none."""
-    kind = without_alias(kind)
+    kind = _underlying(kind)
     if (codec := _common_codec(kind)) is not None:
         return _with_beginnings(codec) if kind is str or kind is bytes else codec
-    from nokv._ext.typed.parts import Parts, is_part
 
     # A single float, date or the like is stored as a tuple of one part.
-    if is_part(kind):
-        single = Parts([kind])
+    if (single := parts_of((kind,))) is not None:
         return Codec(single.encode_single, single.decode_single, None, _time_finder(single))
 
-    # `tuple[str, int]` stores the same bytes as `(str, int)`.
-    if typing.get_origin(kind) is tuple:
-        kinds = list(map(without_alias, typing.get_args(kind)))
-        if kinds and all(map(is_part, kinds)):
-            return _composite_codec(Parts(kinds))
-
-    # A NamedTuple is a composite key with the types of its fields.
-    if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
-        try:
-            kinds = list(map(without_alias, typing.get_type_hints(kind).values()))
-        except NameError as error:
-            raise UsageError(f"{kind!r} is not a codec of keys: {error}") from error
-        if kinds and all(map(is_part, kinds)):
-            parts, make = Parts(kinds), kind._make
-            return _composite_codec(parts)._replace(decode=lambda data: make(parts.decode(data)))
+    # `tuple[str, int]` and a NamedTuple with such fields store the same bytes as `(str, int)`.
+    if (parts := parts_of(tuple(tuple_items(kind).values()))) is not None:
+        codec, make = _composite_codec(parts), getattr(kind, "_make", None)
+        return codec if make is None else codec._replace(decode=lambda data: make(parts.decode(data)))
     raise UsageError(
         f"{kind!r} is not a codec of keys",
-        hint=f"str, bytes, int, float, bool, date, datetime, UUID, a tuple or a NamedTuple of these, {_OTHERS}",
+        hint="str, bytes, int, float, bool, date, datetime, UUID, Decimal, an enum, any of these or None, "
+        f"a tuple or a NamedTuple of these, {_OTHERS}",
     )
+
+
+def tuple_items(kind: Any) -> dict[str, Any]:
+    """Return the annotations of a composite key by their names or positions. There are none for any other kind."""
+    if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
+        try:
+            return typing.get_type_hints(kind)
+        except NameError as error:
+            raise UsageError(f"{kind!r} is not a codec of keys: {error}") from error
+    items = kind if isinstance(kind, tuple) else typing.get_args(kind) if typing.get_origin(kind) is tuple else ()
+    return {str(position): item for position, item in enumerate(items)}
+
+
+def parts_of(kinds: tuple[Any, ...]) -> Parts | None:
+    """Return the encoding of tuples with these annotations, or None unless a part of a key can have each."""
+    from nokv._ext.typed.parts import Parts
+
+    parts = [_part_of(kind) for kind in kinds]
+    return Parts(parts) if parts and None not in parts else None
+
+
+def _part_of(annotation: Any, *, is_optional: bool = False) -> Part | None:
+    from nokv._ext.typed.parts import Part, is_part
+
+    kind = _underlying(annotation)
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Union:
+        others = [each for each in arguments if each is not type(None)]
+        return _part_of(others[0], is_optional=True) if len(others) == 1 else None
+    if origin is typing.Literal:
+        members = {each: each for each in arguments if each is not None}
+        return _choice_part(members, _among(members), repr(kind), is_optional=is_optional or None in arguments)
+    if isinstance(kind, type) and issubclass(kind, enum.Enum):
+        members = {member.value: member for member in kind.__members__.values() if type(member.value) in (str, int)}
+        is_uniform = len(members) == len({id(member) for member in kind.__members__.values()})
+        return _choice_part(members, kind, kind.__name__, is_optional=is_optional) if is_uniform else None
+    return Part(kind, is_optional=is_optional) if is_part(kind) else None
+
+
+def _choice_part(
+    members: dict[Any, Any], member_of: Callable[[Any], Any], name: str, *, is_optional: bool
+) -> Part | None:
+    """Return the part for an enum or a Literal, which is stored as its value. All values must be texts, or all ints."""
+    from nokv._ext.typed.parts import Part
+
+    def value_of(item: Any) -> Any:
+        member = member_of(item)
+        return member.value if isinstance(member, enum.Enum) else member
+
+    for base in (str, int):
+        if members and all(type(value) is base for value in members):
+            return Part(base, is_optional=is_optional, to_stored=value_of, from_stored=member_of, name=name)
+    return None
+
+
+def _among(members: dict[Any, Any]) -> Callable[[Any], Any]:
+    def member_of(item: Any) -> Any:
+        if item not in members:
+            raise ValueError(f"it is none of {', '.join(map(repr, members)):.200}")
+        return members[item]
+
+    return member_of
+
+
+def _underlying(kind: Any) -> Any:
+    """Return a type of keys without the aliases, NewTypes and notes around it."""
+    while True:
+        kind = without_alias(kind)
+        if isinstance(kind, typing.NewType):
+            kind = kind.__supertype__
+        elif typing.get_origin(kind) is typing.Annotated:
+            kind = kind.__origin__
+        else:
+            return kind
 
 
 def value_codec(kind: Any) -> Codec:
@@ -80,7 +144,7 @@ def value_codec(kind: Any) -> Codec:
 
         if (functions := record_codec(kind)) is not None:
             encode, decode = functions
-            return Codec(encode, decode)
+            return Codec(encode, decode, is_record=True)
     raise UsageError(
         f"{kind!r} is not a codec of values",
         hint=f"str, bytes, int, numpy.ndarray, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
@@ -109,15 +173,13 @@ def _common_codec(kind: Any) -> Codec | None:
 
 def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
     """Return the codec for the types of a composite key or for a pair of functions (encode, decode), or None."""
-    from nokv._ext.typed.parts import Parts, is_part
-
-    if kinds and all(map(is_part, kinds)):
-        codec = _composite_codec(Parts(kinds))
+    if (parts := parts_of(kinds)) is not None:
+        codec = _composite_codec(parts)
         return _or_plain_bytes(codec) if kinds == (bytes, bytes) else codec
     if len(kinds) == 2 and all(map(callable, kinds)):
         # Types are callable too. Of the types that a part can have, only `bytes` can serve as an encoder.
         encode, decode = kinds
-        if encode is bytes or not is_part(encode):
+        if encode is bytes or _part_of(encode) is None:
             return Codec(encode, decode)
     return None
 

@@ -6,6 +6,7 @@ the keys that have these parts. Each key has one encoding, and the decoders refu
 Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError. tests/model/key_parts.py is the model.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.datetime cimport (
     PyDateTime_DATE_GET_HOUR, PyDateTime_DATE_GET_MICROSECOND, PyDateTime_DATE_GET_MINUTE, PyDateTime_DATE_GET_SECOND,
@@ -28,24 +29,23 @@ from nokv._ext.typed.rows import StartsWith, exact_int
 import_datetime()
 
 cdef enum:
-    BYTES = 98                          # "b"
-    TEXT = 115                          # "s"
-    INT = 105                           # "i"
-    BOOL = 63                           # "?"
-    FLOAT = 102                         # "f"
-    DATE = 100                          # "d"
-    NAIVE = 110                         # "n", a datetime without a time zone; in a plan it stands for both kinds
-    AWARE = 116                         # "t", a datetime with one
-    UUID = 117                          # "u"
-
-cdef enum:
     INT_BYTES_MAX = 127
     ZERO_LENGTH = 0x80                  # the length byte of the integer 0
     UUID_BYTES = 16
-    SHORT_KEY_BYTES = 256               # a longer key is built on the heap
     EPOCH_DAY = 719163                  # the number of 1970-01-01, where 0001-01-01 is 1
     LAST_DAY = 3652059                  # the number of 9999-12-31
 
+cdef enum:                              # the first byte of a decimal number
+    NEGATIVE_INFINITY = 1
+    NEGATIVE = 2
+    ZERO = 3
+    POSITIVE = 4
+    POSITIVE_INFINITY = 5
+
+cdef enum:
+    DECIMAL_DIGITS_MAX = 1000           # and its exponent has at most this magnitude
+
+cdef bytes INVERTED = bytes(range(255, -1, -1))     # a table for `bytes.translate`
 cdef uint64_t SIGN = 1ULL << 63
 cdef int64_t DAY_US = 86_400_000_000
 
@@ -74,24 +74,35 @@ cdef object real_class(kind):
     return DATE_CLASS if kind is dates.date else kind
 
 
+cdef int tag_of(kind) except -1:
+    """Return the tag of a class, or 0 if no part can have it."""
+    if not isinstance(kind, type):
+        return 0
+    if (kind.__module__, kind.__name__) == ("uuid", "UUID"):
+        return UUID
+    if (kind.__module__, kind.__name__) == ("decimal", "Decimal"):
+        return DECIMAL
+    return TAGS.get(real_class(kind), 0)
+
+
 def is_part(kind):
-    """Return True if `kind` is a type that a part of a key can have."""
-    return isinstance(kind, type) and (real_class(kind) in TAGS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
+    """Return True if `kind` is a class that a part of a key can have."""
+    return tag_of(kind) != 0
 
 
 def begins_with_tag(bytes data not None):
-    """Return True if the first byte of `data` is the tag of a part."""
+    """Return True if the first byte of `data` is the tag of a part that `leading_parts` decodes."""
     return len(data) > 0 and data[0] in (BYTES, TEXT, INT, BOOL, FLOAT, DATE, NAIVE, AWARE, UUID)
 
 
 def leading_parts(bytes data not None):
-    """Decode a key of unknown types by its tags, as far as it is valid. Return each part with the offset after it."""
+    """Decode a key of unknown types by its tags, as far as it is valid. Return each part with the offset after it.
+
+    It stops at None and at a decimal number, because too many texts would pass for those."""
     cdef Reader reader = reader_of(data)
     cdef const uint8_t* start = reader.pos
     cdef list parts = []
-    if UUID_CLASS is None:
-        load_uuid()
-    while reader.pos < reader.end:
+    while reader.pos < reader.end and reader.pos[0] not in (NONE, DECIMAL):
         try:
             item = read_part(&reader)
         except ValueError:
@@ -100,26 +111,44 @@ def leading_parts(bytes data not None):
     return parts
 
 
-cdef class Parts:
-    """The encoding of tuples whose items have the types `kinds`."""
+@cython.final
+cdef class Part:
+    """The type of one part. It is stored as the class `kind`, or as None if it `is_optional`.
 
-    cdef bytes tags                     # the plan: one tag for each part
+    `to_stored` turns any other item than None into that class, and `from_stored` turns it back, as an enum needs."""
+
+    def __cinit__(self, kind, *, bint is_optional=False, to_stored=None, from_stored=None, str name=None):
+        self.tag = tag_of(kind)
+        if self.tag == 0:
+            raise TypeError(f"a part of a key cannot be a {kind!r}")
+        self.kind, self.is_optional, self.to_stored, self.from_stored = real_class(kind), is_optional, to_stored, from_stored
+        self.name = (name or self.kind.__name__) + (" | None" if is_optional else "")
+        if self.tag == UUID:
+            load_uuid()
+
+    cdef int write(self, Writer* writer, object item) except -1:
+        if item is None and self.is_optional:
+            return write_byte(writer, NONE)
+        return write_part(writer, self.tag, item if self.to_stored is None else self.to_stored(item))
+
+
+cdef class Parts:
+    """The encoding of tuples whose items have the types `kinds`, each of which is a class or a `Part`."""
+
+    cdef tuple parts
     cdef str names
     cdef readonly list times            # the numbers of the parts that are datetimes
 
     def __cinit__(self, kinds):
-        kinds = [real_class(kind) for kind in kinds]
-        self.tags = bytes([TAGS.get(kind, UUID) for kind in kinds])
-        self.names = ", ".join([kind.__name__ for kind in kinds])
-        self.times = [number for number, kind in enumerate(kinds) if kind is DATETIME_CLASS]
-        if UUID in self.tags:
-            load_uuid()
+        self.parts = tuple([kind if type(kind) is Part else Part(kind) for kind in kinds])
+        self.names = ", ".join([(<Part>part).name for part in self.parts])
+        self.times = [number for number, part in enumerate(self.parts) if (<Part>part).tag == NAIVE]
 
     def encode(self, key):
         """Encode a whole key. Raise TypeError unless it has all its parts."""
         if isinstance(key, (tuple, list)):
             items = tuple(key)
-            if len(items) == len(self.tags):
+            if len(items) == len(self.parts):
                 return self.encoded(items, False)
         raise TypeError(f"expected a tuple ({self.names})")
 
@@ -136,29 +165,29 @@ cdef class Parts:
     cdef bytes encoded(self, tuple items, bint is_bound):
         cdef Writer writer
         cdef Py_ssize_t number, count = len(items)
-        cdef const uint8_t* tags = <const uint8_t*>PyBytes_AS_STRING(self.tags)
-        if count > len(self.tags):
+        cdef Part part
+        if count > len(self.parts):
             raise TypeError(f"it has more parts than ({self.names})")
-        writer.data, writer.size, writer.room = writer.short_key, 0, SHORT_KEY_BYTES
+        begin_writer(&writer)
         try:
             for number in range(count):
-                item = items[number]
+                item, part = items[number], <Part>self.parts[number]
                 if type(item) is not STARTS_WITH:
-                    write_part(&writer, tags[number], item)
-                elif is_bound and number == count - 1 and tags[number] in (TEXT, BYTES):
-                    write_part(&writer, tags[number], item.beginning)
+                    part.write(&writer, item)
+                elif is_bound and number == count - 1 and part.tag in (TEXT, BYTES) and item.beginning is not None:
+                    is_converted = part.to_stored is not None and part.from_stored is None  # a beginning is no member of an enum
+                    write_part(&writer, part.tag, part.to_stored(item.beginning) if is_converted else item.beginning)
                     writer.size -= 1    # Without its final zero, the part goes on in any way.
                 else:
                     raise TypeError("StartsWith can only end a prefix or a bound, in a part of the type str or bytes")
             return PyBytes_FromStringAndSize(<char*>writer.data, writer.size)
         finally:
-            if writer.data != writer.short_key:
-                PyMem_Free(writer.data)
+            end_writer(&writer)
 
     def decode(self, bytes data not None):
         """Decode a whole key. Raise ValueError unless it has exactly these parts."""
         cdef Reader reader = reader_of(data)
-        cdef Py_ssize_t number, count = len(self.tags)
+        cdef Py_ssize_t number, count = len(self.parts)
         cdef tuple items = PyTuple_New(count)
         for number in range(count):
             item = self.read(&reader, number)
@@ -176,37 +205,42 @@ cdef class Parts:
             raise ValueError(f"it has more parts than ({self.names})")
         return item
 
+    def decode_leading(self, bytes data not None):
+        """Decode the parts with which `data` begins, and ignore what follows them."""
+        cdef Reader reader = reader_of(data)
+        return tuple([self.read(&reader, number) for number in range(len(self.parts))])
+
     def find_times(self, bytes leading not None):
         """Return the offsets of the datetimes in a result of `encode_leading`."""
         cdef Reader reader = reader_of(leading)
         cdef const uint8_t* start = reader.pos
         cdef Py_ssize_t number
         cdef list offsets = []
-        for number in range(len(self.tags)):
+        for number in range(len(self.parts)):
             if reader.pos == reader.end:
                 break
             if reader.pos[0] in (TEXT, BYTES) and memchr(reader.pos, 0, reader.end - reader.pos) == NULL:
                 break                   # a `StartsWith`
             if reader.pos[0] in (NAIVE, AWARE):
                 offsets.append(reader.pos - start)
-            self.read(&reader, number)
+            skip_part(&reader)
         return offsets
 
     cdef object read(self, Reader* reader, Py_ssize_t number):
         """Decode the next part, which must have the type of the part `number`."""
-        cdef uint8_t wanted = self.tags[number]
-        if reader.pos == reader.end or (NAIVE if reader.pos[0] == AWARE else reader.pos[0]) != wanted:
+        cdef Part part = <Part>self.parts[number]
+        if reader.pos < reader.end and reader.pos[0] == NONE and part.is_optional:
+            return read_part(reader)
+        if reader.pos == reader.end or (NAIVE if reader.pos[0] == AWARE else reader.pos[0]) != part.tag:
             raise ValueError(f"its parts are not ({self.names})")
-        return read_part(reader)
+        return read_part(reader) if part.from_stored is None else part.from_stored(read_part(reader))
 
 
 # -- Encoding ----------------------------------------------------------------------------------------------------------
 
-cdef struct Writer:
-    uint8_t* data                       # `short_key`, or memory that the writer's owner frees
-    Py_ssize_t size
-    Py_ssize_t room
-    uint8_t short_key[SHORT_KEY_BYTES]
+cdef void end_writer(Writer* writer) noexcept:
+    if writer.data != writer.short_key:
+        PyMem_Free(writer.data)
 
 
 cdef uint8_t* reserve(Writer* writer, Py_ssize_t more) except NULL:
@@ -237,10 +271,20 @@ cdef inline int write_byte(Writer* writer, uint8_t byte) except -1:
     return write_big_endian(writer, byte, 1)
 
 
-cdef int write_bytes(Writer* writer, bytes data) except -1:
-    memcpy(reserve(writer, len(data)), PyBytes_AS_STRING(data), len(data))
-    writer.size += len(data)
+cdef int write_raw(Writer* writer, const uint8_t* data, Py_ssize_t size) except -1:
+    memcpy(reserve(writer, size), data, size)
+    writer.size += size
     return 0
+
+
+cdef int write_bytes(Writer* writer, bytes data) except -1:
+    return write_raw(writer, <const uint8_t*>PyBytes_AS_STRING(data), len(data))
+
+
+cdef int write_text(Writer* writer, const uint8_t* data, Py_ssize_t size) except -1:
+    """Append a whole part for a text that is given as UTF-8."""
+    write_byte(writer, TEXT)
+    return write_escaped(writer, data, size)
 
 
 cdef int require(object item, object kind) except -1:
@@ -279,6 +323,8 @@ cdef int write_part(Writer* writer, uint8_t tag, object item) except -1:
             raise TypeError("expected date, not datetime")
         require(item, DATE_CLASS)
         return write_int(writer, item.toordinal())
+    if tag == DECIMAL:
+        return write_decimal(writer, item)
     require(item, UUID_CLASS)
     return write_bytes(writer, item.int.to_bytes(UUID_BYTES))
 
@@ -343,6 +389,27 @@ cdef int write_float(Writer* writer, object item) except -1:
     return write_big_endian(writer, ~bits if bits & SIGN else bits ^ SIGN, 8)
 
 
+cdef int write_decimal(Writer* writer, object item) except -1:
+    """Append the sign, the exponent of the first digit, and the digits without the final zeros. Equal numbers get equal bytes."""
+    from decimal import Decimal
+
+    if type(item) is int:
+        item = Decimal(item)
+    require(item, Decimal)
+    if item.is_nan():
+        raise ValueError("NaN has no place in an order")
+    if item.is_infinite():
+        return write_byte(writer, NEGATIVE_INFINITY if item < 0 else POSITIVE_INFINITY)
+    if not item:
+        return write_byte(writer, ZERO)
+    digits = bytes([48 + digit for digit in item.as_tuple().digits]).rstrip(b"0") + b"\0"
+    if len(digits) > DECIMAL_DIGITS_MAX + 1 or abs(item.adjusted()) > DECIMAL_DIGITS_MAX:
+        raise OverflowError(f"a Decimal has at most {DECIMAL_DIGITS_MAX} digits, and an exponent of at most that size")
+    write_byte(writer, NEGATIVE if item < 0 else POSITIVE)
+    write_int(writer, -item.adjusted() if item < 0 else item.adjusted())
+    return write_bytes(writer, digits.translate(INVERTED) if item < 0 else digits)
+
+
 cdef int write_datetime(Writer* writer, object item) except -1:
     """Append the tag, and the microseconds since 1970."""
     cdef int64_t days, seconds
@@ -367,11 +434,6 @@ cdef int write_datetime(Writer* writer, object item) except -1:
 
 
 # -- Decoding ----------------------------------------------------------------------------------------------------------
-
-cdef struct Reader:
-    const uint8_t* pos
-    const uint8_t* end
-
 
 cdef inline Reader reader_of(bytes data) noexcept:
     """Return a reader of `data`, which the caller keeps alive."""
@@ -419,13 +481,77 @@ cdef object read_part(Reader* reader):
             raise ValueError("a date is out of range")
         day = calendar_day(number)
         return date_new(day.year, day.month, day.day)
+    if tag == NONE:
+        return None
+    if tag == DECIMAL:
+        return read_decimal(reader)
     if tag == UUID:
+        if UUID_CLASS is None:
+            load_uuid()
         # This is how pickle makes a UUID. Its constructor would take four times as long to check its arguments.
         item = UUID_CLASS.__new__(UUID_CLASS)
         PyObject_GenericSetAttr(item, "int", int.from_bytes((<const char*>take(reader, UUID_BYTES))[:UUID_BYTES]))
         PyObject_GenericSetAttr(item, "is_safe", UNKNOWN_SAFETY)
         return item
     raise ValueError("a part has an unknown tag")
+
+
+cdef bint skip_part(Reader* reader) noexcept:
+    cdef uint8_t sign
+    if reader.pos == reader.end:
+        return False
+    cdef uint8_t tag = reader.pos[0]
+    reader.pos += 1
+    if tag == TEXT or tag == BYTES:
+        return skip_through(reader, 0)
+    if tag == INT or tag == DATE or tag == NAIVE or tag == AWARE:
+        return skip_number(reader)
+    if tag == DECIMAL:
+        if reader.pos == reader.end:
+            return False
+        sign = reader.pos[0]
+        reader.pos += 1
+        return sign not in (NEGATIVE, POSITIVE) or (skip_number(reader) and skip_through(reader, 0xFF if sign == NEGATIVE else 0))
+    if tag not in (NONE, BOOL, FLOAT, UUID):
+        return False
+    return skip_bytes(reader, 0 if tag == NONE else 1 if tag == BOOL else 8 if tag == FLOAT else UUID_BYTES)
+
+
+cdef inline bint skip_bytes(Reader* reader, Py_ssize_t size) noexcept:
+    if size > reader.end - reader.pos:
+        return False
+    reader.pos += size
+    return True
+
+
+cdef inline bint skip_number(Reader* reader) noexcept:
+    return reader.pos < reader.end and skip_bytes(reader, 1 + abs(<int>reader.pos[0] - <int>ZERO_LENGTH))
+
+
+cdef inline bint skip_through(Reader* reader, uint8_t last) noexcept:
+    cdef const uint8_t* found = <const uint8_t*>memchr(reader.pos, last, reader.end - reader.pos)
+    return found != NULL and skip_bytes(reader, found - reader.pos + 1)
+
+
+cdef object read_decimal(Reader* reader):
+    from decimal import Decimal
+
+    cdef uint8_t sign = take(reader, 1)[0]
+    cdef int64_t exponent = 0
+    if sign in (NEGATIVE_INFINITY, ZERO, POSITIVE_INFINITY):
+        return Decimal(0 if sign == ZERO else "-Infinity" if sign == NEGATIVE_INFINITY else "Infinity")
+    if sign not in (NEGATIVE, POSITIVE) or not read_int64(reader, &exponent) or not -DECIMAL_DIGITS_MAX <= exponent <= DECIMAL_DIGITS_MAX:
+        raise ValueError("a Decimal has an unknown sign, or too large an exponent")
+    cdef const uint8_t* start = reader.pos
+    if not skip_through(reader, 0xFF if sign == NEGATIVE else 0):
+        raise ValueError("it ends inside a part")
+    digits = (<const char*>start)[:reader.pos - start - 1]
+    if sign == NEGATIVE:
+        digits, exponent = digits.translate(INVERTED), -exponent
+    if not digits.isdigit() or digits.strip(b"0") != digits or len(digits) > DECIMAL_DIGITS_MAX:
+        raise ValueError("a Decimal is not in its shortest form")
+    digits = digits.ljust(exponent + 1, b"0")       # 100 comes back as such, and not as 1E+2
+    return Decimal((sign == NEGATIVE, [digit - 48 for digit in digits], exponent + 1 - len(digits)))
 
 
 cdef object read_escaped(Reader* reader, bint is_text):
