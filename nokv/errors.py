@@ -21,6 +21,7 @@ __all__ = [
     "Conflict",
     "Corruption",
     "DeadlineExceeded",
+    "Duplicate",
     "EpochNotMatch",
     "FellBehind",
     "Forked",
@@ -94,6 +95,19 @@ class Closed(UsageError):
 
     def __init__(self, message: str, *, hint: str = "open it again, or make a new one") -> None:
         super().__init__(message, hint=hint)
+
+
+class Duplicate(NoKVError):
+    """A new record's key exists already, or two records would have the same values in a unique `index`. Nothing was
+    written.
+
+    `index` is None for a key."""
+
+    exit_code = 4
+
+    def __init__(self, message: str, *, index: str | None = None, hint: str = "") -> None:
+        super().__init__(message, hint=hint)
+        self.index = index
 
 
 class NotFound(NoKVError, KeyError):
@@ -312,7 +326,8 @@ class Corruption(NoKVError):
 
 
 class SchemaMismatch(Corruption):
-    """A stored key or value is intact, but does not fit the types of the view that reads it."""
+    """Stored data is intact, but does not fit the types of a view, or a family has another declaration than the
+    program."""
 
 
 class Unreadable(Corruption):

@@ -25,7 +25,7 @@ class Declared:
     @functools.cached_property
     def has_serializer(self) -> bool:
         """True if the program's own function writes this part, and so decides what is kept of it."""
-        return any(hint in self._encoded or _is_serializer(hint) for hint in self._hints)
+        return any(hint in self._encoded or is_serializer(hint) for hint in self._hints)
 
     @functools.cached_property
     def is_collection(self) -> bool:
@@ -50,7 +50,7 @@ class Declared:
             self._fields[kind] = {
                 name: Declared(self._arguments() if isinstance(hints[0], typing.TypeVar) else hints, encoded)
                 for name, hints in _field_hints(kind).items()
-                if not _has_serializer_method(kind, name)
+                if not has_serializer_method(kind, name)
             }
         return self._fields[kind]
 
@@ -94,7 +94,7 @@ def _field_hints(kind: Any) -> dict[str, list[Any]]:
     return {name: [annotations.get(name, Any)] for name in names}
 
 
-def _is_serializer(hint: Any) -> bool:
+def is_serializer(hint: Any) -> bool:
     """Return True for the program's own serializers and pydantic types, but not for a built-in one like SecretStr."""
     if type(hint).__name__ in _SERIALIZERS:
         return True
@@ -102,7 +102,7 @@ def _is_serializer(hint: Any) -> bool:
     return schema is not None and not schema.__module__.startswith("pydantic.")
 
 
-def _has_serializer_method(kind: type, field: str) -> bool:
+def has_serializer_method(kind: type, field: str) -> bool:
     """Return True if a pydantic model serializes this field, or itself as a whole, with a method of its own."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     if decorators is None:

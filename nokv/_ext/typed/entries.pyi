@@ -1,0 +1,97 @@
+from collections.abc import Callable, Iterable
+from typing import Any, final
+
+from nokv._ext.typed.fields import FieldReader
+from nokv._ext.typed.kinds import Kind
+from nokv._ext.typed.parts import Part
+from nokv.api.schema.model import Declaration, Definition, Type
+
+FIELDS_IN_INDEX_MAX: int
+
+@final
+class IndexPlan:
+    definition: Definition
+    name: str
+    prefix: bytes
+    is_unique: bool
+    is_ready: bool
+    def __init__(
+        self, definition: Definition, prefix: bytes, reader: FieldReader, parts: Iterable[Part], *, is_ready: bool
+    ) -> None: ...
+    def entries_of(self, key: bytes, value: bytes, *, is_stored: bool) -> list[bytes]: ...
+    def owner_of(self, stored: bytes, value: bytes) -> bytes | None: ...
+
+@final
+class Keeper:
+    declaration: Any  # a Declaration, or None if the stored one cannot be read
+    name: str
+    indexes: tuple[IndexPlan, ...]
+    refusal: Callable[[], Exception] | None
+    notes_expiry: bool
+    def __init__(
+        self,
+        name: str,
+        declaration: Declaration | None,
+        *,
+        indexes: Iterable[IndexPlan] = (),
+        kind: Kind | None = None,
+        decode_value: Callable[[bytes], Any] | None = None,
+        key_reader: FieldReader | None = None,
+        encode_key: Callable[[Any], bytes] | None = None,
+        decode_key: Callable[[bytes], Any] | None = None,
+        is_covered: Callable[[Type], bool] | None = None,
+        refusal: Callable[[], Exception] | None = None,
+    ) -> None: ...
+    def check(self, key: bytes, value: bytes) -> None: ...
+    def find(self, wanted: IndexPlan) -> IndexPlan | None: ...
+    def shown_key(self, key: bytes) -> str: ...
+
+@final
+class Changes:
+    needs_old: bool
+    writes: list[tuple[bytes, bytes | None, int | None]]
+    def __init__(
+        self,
+        keeper: Keeper | None,
+        classes: Iterable[Kind] | None = None,
+        merge: Callable[[Kind, bytes, bytes], bytes] | None = None,
+        *,
+        indexes: Iterable[IndexPlan] | None = None,
+    ) -> None: ...
+    def write(
+        self,
+        key: bytes,
+        old: bytes | None,
+        new: bytes | None,
+        expiry: int | None,
+        has_new_expiry: bool,
+        is_reborn: bool,
+    ) -> bytes | None: ...
+    def unique_entries(self) -> list[bytes]: ...
+    def finish(self, owners: Iterable[bytes | None]) -> None: ...
+
+@final
+class IndexQuery:
+    plan: IndexPlan
+    first: bytes
+    last: bytes | None
+    reverse: bool
+    limit: int | None
+    def __init__(
+        self, plan: IndexPlan, first: bytes, last: bytes | None, reverse: bool, limit: int | None, rows: str
+    ) -> None: ...
+
+@final
+class IndexRange:
+    plan: IndexPlan
+    query: IndexQuery
+    low: bytes
+    high: bytes
+    limit: int | None
+    needs_records: bool
+    left: int
+    def __init__(self, plan: IndexPlan, query: IndexQuery) -> None: ...
+    def entries(self, page: list[Any]) -> list[bytes]: ...
+    def limited(self, entries: list[bytes]) -> list[bytes]: ...
+    def keys(self, entries: list[bytes]) -> list[bytes]: ...
+    def rows(self, entries: list[bytes], keys: list[bytes] | None, records: list[bytes | None] | None) -> list[Any]: ...

@@ -1,0 +1,48 @@
+"""Changes some fields of a record, for `patch`. Pure."""
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+from nokv.api.schema.model import Type
+from nokv.errors import UsageError
+
+
+def check_fields(kind: Type, fields: Mapping[str, Any]) -> None:
+    """Raise UsageError unless each name is a field of the type, or a path through its records."""
+    for name in fields:
+        found = kind
+        for step in name.split("."):
+            if found.name in ("any", "dict"):  # Only the value can tell.
+                break
+            if (field := found.field_named(step)) is None:
+                names = ", ".join(each.name for each in found.fields)
+                raise UsageError(
+                    f"there is no field {name!r}", hint=f"the fields are {names}" if names else "patch changes records"
+                )
+            found = field[1].type
+
+
+def patched(record: Any, fields: Mapping[str, Any]) -> Any:
+    """Return a copy of a record with these fields, each of which may be a path."""
+    changes: dict[str, Any] = {}
+    for name, value in fields.items():
+        first, _, rest = name.partition(".")
+        if rest:
+            inner = changes[first] if first in changes else _field_of(record, first)
+            if inner is None:
+                raise UsageError(
+                    f"the field {first!r} is None, so {name!r} cannot be set", hint=f"set {first!r} as a whole"
+                )
+            value = patched(inner, {rest: value})
+        changes[first] = value
+    if isinstance(record, dict):
+        return record | changes
+    try:
+        return copy.replace(record, **changes)
+    except (TypeError, ValueError) as error:
+        raise UsageError(f"{record!r:.100} cannot be given the fields {', '.join(changes)}: {error}") from error
+
+
+def _field_of(record: Any, name: str) -> Any:
+    return record.get(name) if isinstance(record, dict) else getattr(record, name, None)

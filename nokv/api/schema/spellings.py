@@ -1,0 +1,100 @@
+"""Converts the JSON of one scalar by its declared type, wherever the compiled reader leaves that to Python. Pure.
+
+It takes only the spellings that msgspec and pydantic both read, so a value that has been accepted can be decoded again.
+"""
+
+import base64
+import json
+import re
+from collections.abc import Callable
+from datetime import date, datetime
+from typing import Any
+
+from nokv._ext.typed.kinds import Kind
+from nokv.api.schema.model import Type
+
+_INTEGER = r"-?(?:0|[1-9][0-9]*)"
+_NUMBER = _INTEGER + r"(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
+_NOT_FINITE = ("nan", "inf", "-inf", "NaN", "Infinity", "-Infinity")
+_DATE = r"[0-9]{4}-[0-9]{2}-[0-9]{2}"
+_TIME = _DATE + r"[T ][0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]{1,6})?(?:Z|[-+][0-9]{2}:[0-5][0-9])?"
+_UUID = r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}"
+_BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
+EXACT_FLOAT_MAX = 1 << 53
+
+
+def compile_type(kind: Type) -> Kind:
+    return Kind(kind, convert)
+
+
+def convert(name: str, data: bytes) -> Any:
+    """Return the object that this JSON stands for in a field of the type `name`. Raise ValueError if there is none."""
+    text = data.decode()
+    if name == "any":
+        return json.loads(text)
+    if text.startswith('"'):
+        text = json.loads(text)
+    elif name not in ("int", "float", "bool", "decimal"):
+        raise ValueError("expected a string")
+    return _CONVERTERS[name](text)
+
+
+def _matching(pattern: str, text: str) -> str:
+    if re.fullmatch(pattern, text) is None:
+        raise ValueError("it has another form")
+    return text
+
+
+def _integer(text: str) -> int:
+    number = int(_matching(_INTEGER + r"(?:\.0+)?", text).partition(".")[0])
+    if "." in text and abs(number) > EXACT_FLOAT_MAX:
+        raise ValueError("a reader would round it")
+    return number
+
+
+def _float(text: str) -> float:
+    if text in _NOT_FINITE:
+        return float(text)
+    number = float(_matching(_NUMBER, text))
+    if abs(number) == float("inf"):
+        raise ValueError("it is too large")
+    return number
+
+
+def _boolean(text: str) -> bool:
+    return _BOOLEANS[_matching("true|false|1|0", text.lower() if text in ("True", "False", "TRUE", "FALSE") else text)]
+
+
+def _datetime(text: str) -> datetime:
+    if text[11:13] == "24":  # Python takes this for the next midnight, and the JSON libraries do not.
+        raise ValueError("there is no hour 24")
+    return datetime.fromisoformat(_matching(_TIME, text))
+
+
+def _uuid(text: str) -> Any:
+    from uuid import UUID
+
+    return UUID(_matching(_UUID, text))
+
+
+def _decimal(text: str) -> Any:
+    from decimal import Decimal, InvalidOperation
+
+    try:
+        return Decimal(text if text in _NOT_FINITE else _matching(_NUMBER, text))
+    except InvalidOperation:
+        raise ValueError("its exponent is too large") from None
+
+
+_CONVERTERS: dict[str, Callable[[str], Any]] = {
+    "str": str,
+    "int": _integer,
+    "float": _float,
+    "bool": _boolean,
+    "bytes": lambda text: base64.b64decode(text, validate=True),
+    "utf8": str.encode,
+    "date": lambda text: date.fromisoformat(_matching(_DATE, text)),
+    "datetime": _datetime,
+    "uuid": _uuid,
+    "decimal": _decimal,
+}
