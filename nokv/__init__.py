@@ -49,6 +49,7 @@ from nokv.errors import (  # noqa: E402
     Conflict,
     Corruption,
     DeadlineExceeded,
+    Duplicate,
     EpochNotMatch,
     FellBehind,
     Forked,
@@ -82,7 +83,9 @@ if TYPE_CHECKING:
     from nokv import aio, api
     from nokv._ext.base.batch import WriteBatch
     from nokv._ext.read.iterator import Iterator
+    from nokv._ext.typed.fields import Summary
     from nokv._ext.typed.rows import StartsWith
+    from nokv.api.schema.model import Index
     from nokv.api.typed import Typed
     from nokv.cache import Cache
     from nokv.client import connect, connect_async
@@ -103,11 +106,13 @@ __all__ = [
     "Conflict",
     "Corruption",
     "DeadlineExceeded",
+    "Duplicate",
     "EpochNotMatch",
     "Family",
     "FellBehind",
     "Forked",
     "Indeterminate",
+    "Index",
     "InvariantError",
     "Iterator",
     "KeyLocked",
@@ -130,6 +135,7 @@ __all__ = [
     "Snapshot",
     "StartsWith",
     "StoreNotMatch",
+    "Summary",
     "Transaction",
     "Typed",
     "Unavailable",
@@ -153,9 +159,11 @@ _HOMES = {
     "Cache": ("nokv.cache", "Cache"),
     "DB": ("nokv.engine.db", "DB"),
     "Family": ("nokv.engine.handles", "Family"),
+    "Index": ("nokv.api.schema.model", "Index"),
     "Iterator": ("nokv._ext.read.iterator", "Iterator"),
     "Snapshot": ("nokv.engine.handles", "Snapshot"),
     "StartsWith": ("nokv._ext.typed.rows", "StartsWith"),
+    "Summary": ("nokv._ext.typed.fields", "Summary"),
     "Transaction": ("nokv.engine.transaction", "Transaction"),
     "Typed": ("nokv.api.typed", "Typed"),
     "WriteBatch": ("nokv._ext.base.batch", "WriteBatch"),

@@ -4,6 +4,7 @@ A cancelled write has either happened completely or not at all. A cancelled `clo
 """
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -12,13 +13,14 @@ from types import TracebackType
 from typing import Any
 
 from nokv._ext.base.batch import WriteBatch
-from nokv._ext.base.scopes import Scope
+from nokv._ext.base.scopes import Outside, Scope
 from nokv._ext.db.inline import DEFERRED
 from nokv._ext.shared.db import SharedCore
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, PendingSnapshot, Reads, Writes
 from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction, PendingTransaction
 from nokv.aio.watch import AsyncWatcher
+from nokv.api.declare_method import async_declare
 from nokv.api.losses import check_attempts
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.attempts import Attempts
@@ -36,7 +38,10 @@ class AsyncDB(Reads, Writes):
     """An open directory, as returned by `nokv.aio.open`. `async with` closes it."""
 
     _target: DB
+    _kind = "store"
 
+    declare = async_declare
+    _see_declarations = threaded(DB._see_declarations)
     flush = threaded(DB.flush)
     refresh = threaded(DB.refresh)
     sync = threaded(DB.sync)
@@ -146,6 +151,18 @@ class AsyncDB(Reads, Writes):
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
         inner = await self._host.read(None, self._target.family, name, create=create)
         return AsyncFamily(self._host, self._target, inner)
+
+    def _outside(self) -> contextlib.AbstractContextManager[None]:
+        return Outside()
+
+    def _check_can_declare(self) -> None:
+        self._target._check_can_declare()
+
+    async def _hidden_family(self) -> AsyncFamily:
+        return AsyncFamily(self._host, self._target, await self._host.read(None, self._target._hidden_family))
+
+    async def _announce(self, family: AsyncFamily, *, outlasts_readers: bool) -> None:
+        await self._host.read(None, self._target._announce, family._family, outlasts_readers=outlasts_readers)
 
     def families(self) -> Families:
         """Return the id of each family by its name. The result may be awaited, as on a cluster."""

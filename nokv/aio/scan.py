@@ -18,8 +18,12 @@ from nokv._ext.db.inline import DEFERRED, ChunkedScan
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
 from nokv.api.arguments import as_bytes
+from nokv.api.async_scans import PagedScan
 from nokv.env.ports import Buffer
 from nokv.errors import NoKVError, UsageError
+
+if TYPE_CHECKING:
+    from nokv.api.zones import ZoneCheck
 
 _Entry = tuple[tuple[bytes, bytes], int | None]
 """An item and its expiry time."""
@@ -33,8 +37,8 @@ AHEAD_BYTES = 256 << 10
 """An iterator stops reading ahead at this size."""
 
 
-class AsyncScan[T](ChunkedScan):
-    """The result of `scan`. Use it with `async for`, from one task at a time."""
+class AsyncScan[T](ChunkedScan, PagedScan[T]):
+    """The result of `scan`. Use it with `async for`, from one task at a time, or await it for a list."""
 
     _host: Host
     # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
@@ -90,6 +94,14 @@ class AsyncScan[T](ChunkedScan):
                 await self._host.pause()
         return self._take(min(count, self._buffered))
 
+    async def _next_page(self) -> list[T]:
+        while not self._buffered and not self._ended:
+            if not self._take_inline():
+                await self._next_chunk()
+            elif self._host.must_pause:
+                await self._host.pause()
+        return self._take(self._buffered)
+
     async def close(self) -> None:
         """Release the scan. This also happens at its end and when it is garbage collected."""
         self._take(self._buffered)
@@ -107,6 +119,25 @@ class AsyncScan[T](ChunkedScan):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+
+class CheckedScan:
+    """A blocking scan that gives no item before the check of its time zones has passed."""
+
+    def __init__(self, scan: Any, check: ZoneCheck) -> None:
+        self._scan = scan
+        self._check = check
+        self.close = scan.close
+
+    def fetch(self, count: int) -> list[Any]:
+        self._check.run()
+        items: list[Any] = self._scan.fetch(count)
+        return items
+
+    def _next_chunk(self) -> tuple[list[Any], bool]:
+        self._check.run()
+        chunk: tuple[list[Any], bool] = self._scan._next_chunk()
+        return chunk
 
 
 def _fetch_chunk(fetch: Callable[[int], list[Any]], count: int, bytes_max: int) -> tuple[list[Any], bool]:

@@ -1,28 +1,30 @@
 """Transactions of a directory for asyncio. Writes are only collected in memory, so they are plain methods."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from nokv._ext.base.scopes import Outside, Scope
 from nokv._ext.db.inline import DEFERRED
+from nokv._ext.typed.within import TransactionFamily
 from nokv.aio.beginning import awaiting_begun
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
-from nokv.aio.transaction_calls import TransactionCalls
-from nokv.aio.typed import DirectoryTransactionTyped, blocking_family
+from nokv.aio.transaction_calls import TransactionCalls, blocking_family
 from nokv.api.arguments import copied
-from nokv.api.derived import DONE, MISSING, Done
-from nokv.api.typed_method import typed_method
+from nokv.api.derived import DONE, MISSING, Change, Done
+from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 
 if TYPE_CHECKING:
-    from nokv.api.typed_method import TransactionTypedMethod
+    from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.kinds import Kind
+    from nokv.api.zones import ZoneCheck
 
 
 class AsyncTransaction:
@@ -30,6 +32,7 @@ class AsyncTransaction:
 
     A cancelled commit may or may not have happened."""
 
+    _kind = "transaction"
     _block: Scope | None = None  # the scope of `async with`
 
     def __init__(self, host: Host, inner: Transaction) -> None:
@@ -46,11 +49,48 @@ class AsyncTransaction:
         """Return True if there is a value under `key`."""
         return await self.get(key, family=family) is not None
 
-    def _view(self, key: Any, value: Any) -> DirectoryTransactionTyped[Any, Any]:
-        blocking = self._inner.typed(key=key, value=value)
-        return DirectoryTransactionTyped(self, key, value, blocking=blocking, calls=self._calls)
+    typed = async_transaction_typed
 
-    typed = cast("TransactionTypedMethod", typed_method(_view))
+    def family(self, name: FamilyLike) -> TransactionFamily:
+        """Return a handle that reads and writes the family `name` in this transaction."""
+        return TransactionFamily(self, name)
+
+    # -- for typed views (nokv/api/view.py) and declarations ----------------------------------------------------------
+    def _for_class(self, known: Kind) -> TransactionFamily:
+        return TransactionFamily(self, None, known)
+
+    def _written_by(self, known: Kind, family: FamilyLike) -> None:
+        self._inner._written_by(known, blocking_family(family))
+
+    def _write_as_is(self) -> None:
+        self._inner._write_as_is()
+
+    async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
+        return await self._host.call(self._calls.locked, self._inner._stored_expiries, keys, blocking_family(family))
+
+    async def _modify[T](self, key: bytes | None, change: Change[T], *, family: FamilyLike = None, **options: Any) -> T:
+        family = blocking_family(family)
+        found: T = await self._calls.change(family, key, self._inner._modify, key, change, family=family, **options)
+        return found
+
+    def _scan_index(self, query: IndexQuery, *, family: FamilyLike) -> AsyncScan[Any]:
+        family = blocking_family(family)
+        return AsyncScan(self._host, self._calls.scan(family, partial(self._inner._scan_index, query, family=family)))
+
+    def _checked_scan[T](self, begin: Callable[[Any], T]) -> T:
+        return begin(self)
+
+    def _check_zones(
+        self, begin: Callable[[Any], ZoneCheck | None], _writer: object, family: FamilyLike = None
+    ) -> Done:
+        """The delete of a range need not be awaited, so the seek that checks it is made on the event loop."""
+
+        def run_check() -> None:
+            if (check := begin(self._inner.family(blocking_family(family)))) is not None:
+                check.run()
+
+        self._calls.locked(run_check)
+        return DONE
 
     @property
     def sequence(self) -> int:

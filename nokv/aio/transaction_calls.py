@@ -113,6 +113,13 @@ class TransactionScan:
         self._scan.close()
 
 
+def blocking_family(family: Any) -> FamilyLike:
+    """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.
+
+    Names, ids and blocking handles are returned as they are."""
+    return cast(FamilyLike, getattr(family, "_family", family))
+
+
 def _is_at_hand(family: FamilyLike) -> bool:
     """Return False for a family's name or id, because looking that up may take a lock."""
     return family is None or isinstance(family, FamilyRef)

@@ -1,24 +1,30 @@
 """The asyncio form of `nokv.api.typed`, for directories and clusters.
 
 The writes of an asyncio transaction are plain methods, while those of a store are coroutines. So there are two views,
-`AsyncTyped` and `TransactionTyped`, and their base class has the methods that are awaited in both. The views of a
-directory are subclasses of these two, in `nokv/aio/typed.py`.
+`AsyncTyped` and `TransactionTyped`, and their base class has the methods that are awaited in both. Besides the private
+methods that `view.py` lists, their handles have these:
+
+    _checked_scan(begin)          begins a scan and the check of its time zones, which `begin(reader)` returns
+    _check_zones(begin, writer)   sees to it that `writer` commits only if the check from `begin(reader)` passes
+    _put_stream(pairs)            a `put_many` that reads an iterator on the event loop's thread
 """
 
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, overload
 
-from nokv.api.arguments import copied
+from nokv.api.async_scans import DecodedScan
 from nokv.api.changes import AsyncTypedWatcher
-from nokv.api.derived import DONE, MISSING, Done, TransactionHooks, popped
-from nokv.api.typed import FamilyWithin, Leading, Range, View, is_batch, updated_pairs
+from nokv.api.derived import DONE, MISSING, Done
+from nokv.api.index_views import AsyncIndexView
+from nokv.api.questions import AsyncQuestions
 from nokv.api.types import UNREAD, FamilyLike, Ttl
-from nokv.errors import NotFound, UsageError
+from nokv.api.view import Leading, Range, View, updated_pairs
 
 if TYPE_CHECKING:
     from nokv.api.options import (
+        AddOptions,
         DeleteOptions,
         IncrementOptions,
         PutManyOptions,
@@ -27,11 +33,7 @@ if TYPE_CHECKING:
         TouchOptions,
         WriteOptions,
     )
-    from nokv.api.zones import ZoneCheck
-
-
-Step = Callable[[Any, Any], Awaitable[Any]]
-"""A function of a transaction and a family."""
+    from nokv.api.schema.reading import Names
 
 
 class _CollectsWrites(Protocol):
@@ -41,7 +43,7 @@ class _CollectsWrites(Protocol):
     def put(self) -> object: ...
 
 
-class _AsyncView[K, V](View[K, V]):
+class _AsyncView[K, V](View[K, V], AsyncQuestions):
     """The methods that are awaited in a transaction too."""
 
     async def __aiter__(self) -> AsyncIterator[K]:
@@ -59,53 +61,38 @@ class _AsyncView[K, V](View[K, V]):
     async def pop[D](self, key: K, default: V | D) -> V | D: ...
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        stored = self._codec.key_bytes(key)
-
-        async def take(txn: Any, **family: Any) -> Any:
-            data = self._latest(stored, await txn.get(stored, **family))
-            if data is None:
-                return popped(key, value=None, default=default)
-            value = self._codec.value_at(stored, data)
-            txn.delete(stored, **family)
-            return value
-
-        return await self._atomically(take)
+        return await self.raw._modify(self._codec.key_bytes(key), self._taking(key, default))
 
     async def popitem(self) -> tuple[K, V]:
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
-
-        async def take(txn: Any, **family: Any) -> Any:
-            # If another task has deleted the first key during the scan, the next one is tried.
-            while first := await txn.scan(limit=1, **family).fetch(1):
-                ((stored, data),) = first
-                if (data := self._latest(stored, data)) is not None:
-                    decoded = self._codec.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
-                    txn.delete(stored, **family)
-                    return decoded
-            raise NotFound("there is no key left")
-
-        return cast("tuple[K, V]", await self._atomically(take))
+        return cast("tuple[K, V]", await self.raw._modify(None, self._take_item))
 
     async def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
-        stored = self._codec.key_bytes(key)
-        try:
-            encoded = copied(self._codec.value_bytes(default))  # now, because other tasks may change `default` later
-        except UsageError:  # As in a blocking view, a default that cannot be stored matters only for a missing key.
-            data = await self.raw.get(stored)
-            if data is None:
-                raise
-            return self._codec.value_at(stored, data)
-        data = await self.raw.setdefault(stored, encoded, ttl=ttl, ttl_ms=ttl_ms)
-        return cast(V, default) if data is encoded else self._codec.value_at(stored, data)
+        stored, change = self._codec.key_bytes(key), self._keeping(default, encodes_now=True)
+        return cast(V, await self.raw._modify(stored, change, ttl=ttl, ttl_ms=ttl_ms))
 
-    async def _atomically(self, step: Callable[..., Awaitable[Any]]) -> Any:
-        """Await `step(transaction, family=...)`. By default the handle is a transaction, and knows its family."""
-        return await step(self.raw)
+    async def add(self, record: V, **options: Unpack[AddOptions]) -> K:
+        """Store a new record in a declared family, and return its key. Raise Duplicate if that key exists.
 
-    def _latest(self, _stored: bytes, data: bytes | None) -> bytes | None:
-        """Return the `data` that a step has read for a key, or what another task has written there meanwhile."""
-        return data
+        An `int` key that is 0 or None, or is not a field, gets the next free number."""
+        declared = self._declaration("add")
+        self._check_can_read("add")
+        attempts = declared.additions(record)
+        while True:
+            key, stored, change = next(attempts)
+            if change is None:
+                await declared.numbers.reserve()
+            elif await self._writes._modify(stored, change, **options):
+                return cast(K, key)
+
+    async def patch(self, key: K, /, **fields: Any) -> V:
+        """Change these fields of a record atomically, and return it. It keeps its expiry. Raise NotFound."""
+        return cast(V, await self._writes._modify(self._codec.key_bytes(key), self._patching(key, fields)))
+
+    def index(self, name: str) -> AsyncIndexView[K, V]:
+        """Return a read-only view of a declared family in the order of this index."""
+        return AsyncIndexView(self, self._declaration("index").index(name))
 
     async def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
@@ -123,16 +110,23 @@ class _AsyncView[K, V](View[K, V]):
         return wanted
 
     def _scan(
-        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
-    ) -> TypedScan[K, V]:
-        decode, options = self._item_decoder(options)
-        found, check = self._checked_scan(self._range(start, end, prefix, after), options)
-        return TypedScan(found, decode, check)
+        self, start: object, end: object, prefix: object, after: K | None, fields: Names | None, options: dict[str, Any]
+    ) -> DecodedScan[Any]:
+        decode = self._item_decoder(fields, options)
+        return self._scan_of(self._range(start, end, prefix, after), decode, options)
 
-    def _checked_scan(self, wanted: Range, options: Mapping[str, Any]) -> tuple[Any, ZoneCheck | None]:
-        """Return the handle's scan, and the check that has to pass before its first item."""
-        check = self._zone_check(self.raw, wanted, options)
-        return wanted.scan(self.raw, options), check
+    def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
+        return self._scan_of(self._range(start, end, prefix), None, {**options, "values": records})
+
+    def _scan_of(
+        self, wanted: Range, decode: Callable[[Any], Any] | None, options: Mapping[str, Any]
+    ) -> DecodedScan[Any]:
+        if self._zones is None:
+            return DecodedScan(wanted.scan(self.raw, options), decode)
+        check, scan = self.raw._checked_scan(
+            lambda reader: (self._zone_check(reader, wanted, options), wanted.scan(reader, options))
+        )
+        return DecodedScan(scan, decode, check)
 
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     @overload
@@ -163,8 +157,9 @@ class _AsyncView[K, V](View[K, V]):
         limit: int | None = None,
         keys: Literal[True] = True,
         values: Literal[True] = True,
+        fields: None = None,
         **options: Unpack[ScanOptions],
-    ) -> TypedScan[K, V]: ...
+    ) -> DecodedScan[tuple[K, V]]: ...
     @overload
     def scan(
         self,
@@ -177,6 +172,7 @@ class _AsyncView[K, V](View[K, V]):
         limit: int | None = None,
         keys: Literal[True] = True,
         values: Literal[False],
+        fields: None = None,
         **options: Unpack[ScanOptions],
     ) -> DecodedScan[K]: ...
     @overload
@@ -191,8 +187,39 @@ class _AsyncView[K, V](View[K, V]):
         limit: int | None = None,
         keys: Literal[False],
         values: Literal[True] = True,
+        fields: None = None,
         **options: Unpack[ScanOptions],
     ) -> DecodedScan[V]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[True] = True,
+        values: Literal[True] = True,
+        fields: Names,
+        **options: Unpack[ScanOptions],
+    ) -> DecodedScan[tuple[K, Any]]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[False],
+        values: Literal[True] = True,
+        fields: Names,
+        **options: Unpack[ScanOptions],
+    ) -> DecodedScan[Any]: ...
     def scan(
         self,
         start: K | Leading | None = None,
@@ -204,14 +231,16 @@ class _AsyncView[K, V](View[K, V]):
         limit: int | None = None,
         keys: bool = True,
         values: bool = True,
+        fields: Names | None = None,
         **options: Unpack[ScanOptions],
     ) -> Any:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
 
         `after` continues behind that key, such as the last one of a page.
-        `values=False` yields only keys, and `keys=False` only values."""
+        `values=False` yields only keys, and `keys=False` only values.
+        `fields` yields one field of each record, or a tuple of several, in its place."""
         passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
-        return self._scan(start, end, prefix, after, passed)
+        return self._scan(start, end, prefix, after, fields, passed)
 
     async def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -234,39 +263,17 @@ class _AsyncView[K, V](View[K, V]):
 class AsyncTyped[K, V](_AsyncView[K, V]):
     """The asyncio form of `Typed`, for a store, a family or a snapshot."""
 
-    def __init__(self, raw: Any, key: Any, value: Any, *, atomically: Callable[[Step], Awaitable[Any]] | None) -> None:
-        """`atomically(step)` runs a step in a new transaction, and commits. A snapshot does not have it."""
-        super().__init__(raw, key, value)
-        self._run_atomically = atomically
-
-    async def _atomically(self, step: Callable[..., Awaitable[Any]]) -> Any:
-        if self._run_atomically is None:
-            return await super()._atomically(step)
-        return await self._run_atomically(lambda txn, family: step(txn, family=family))
-
-    def _view_of(self, handle: Any) -> Any:
-        """Return the view of another handle with the same types."""
-        key, value = self._kinds
-        return handle.typed(key=key, value=value)
-
     @overload
     def within(self, handle: _CollectsWrites) -> TransactionTyped[K, V]: ...  # type: ignore[overload-overlap]
     @overload
     def within(self, handle: object) -> AsyncTyped[K, V]: ...
     def within(self, handle: object) -> _AsyncView[K, V]:
         """Return this view, with its family and its types, as a transaction, a batch or a snapshot sees it."""
-        if is_batch(handle):
-            return self._within_batch(handle)
-        part = self._counterpart(handle)
-        view = self._view_of(handle).family(self.raw) if isinstance(part, FamilyWithin) else self._view_of(part)
-        return cast("_AsyncView[K, V]", view)
+        return self._inside(AsyncTyped if getattr(handle, "_kind", None) == "snapshot" else TransactionTyped, handle)
 
-    def _within_batch(self, batch: Any) -> TransactionTyped[K, V]:
-        raw = self._counterpart(batch)
-        if not hasattr(batch, "typed"):  # a plain `WriteBatch`
-            return TransactionTyped(raw, *self._kinds)
-        # If the batch read the keys itself, it could conflict.
-        return ClusterTransactionTyped(raw, *self._kinds, hooks=self._view_of(batch).hooks, reader=self.raw)
+    async def drop_index(self, name: str) -> None:
+        """Remove an index with its entries. A later `declare` that names it builds it again."""
+        await self._whole_declaration("drop_index").drop_index(name)
 
     async def delete_range(
         self,
@@ -286,10 +293,8 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
 
     async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none. Other tasks run while an iterator is being read."""
-        await self._put_encoded(self._pair_stream(pairs), options)
-
-    async def _put_encoded(self, pairs: Iterable[tuple[bytes, bytes]], options: Mapping[str, Any]) -> None:
-        await self.raw.put_many(pairs, **options)
+        encoded = self._pair_stream(pairs)
+        await (self._writes.put_many if isinstance(encoded, list) else self._writes._put_stream)(encoded, **options)
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs atomically."""
@@ -298,7 +303,7 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
     async def family(self, name: str, **options: Any) -> AsyncTyped[K, V]:
         """Return a view of the family `name` with the same types."""
         family = self.raw.family(name, **options)  # A snapshot has nothing to wait for.
-        return cast("AsyncTyped[K, V]", self._view_of(await family if isinstance(family, Awaitable) else family))
+        return self._beside(await family if isinstance(family, Awaitable) else family)
 
     async def close(self) -> None:
         """Close the handle."""
@@ -325,7 +330,9 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
-        found: int | None = await self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
+        found: int | None = await self._writes.put(
+            self._codec.key_bytes(key), self._codec.value_bytes(value), **options
+        )
         return found
 
     async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
@@ -348,7 +355,7 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
 
     def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
         """Return a view of another family in the same transaction, with the same types."""
-        return TransactionTyped(FamilyWithin.of(self.raw, name), *self._kinds)
+        return self._beside(self._whole().family(name))
 
     def delete_range(
         self,
@@ -360,14 +367,11 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
     ) -> Done:
         """Delete the keys that are in the range at the commit, except those that are put after this call."""
         wanted = self._range(start, end, prefix)
-        result = self._require_zones(wanted, options)  # first, because the deletion hides the keys
+        result: Done = DONE
+        if self._zones is not None:  # first, because the deletion hides the keys
+            result = self._reader._check_zones(lambda reader: self._zone_check(reader, wanted, options), self._whole())
         self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
         return result
-
-    def _require_zones(self, wanted: Range, options: Mapping[str, Any]) -> Done:
-        """See to it that a range is deleted only if it passes the check of its time zones."""
-        self._zone_check(None, wanted, options)  # This class cannot read, so it refuses a range that needs the check.
-        return DONE
 
     def clear(self, **options: Unpack[WriteOptions]) -> Done:
         """Delete every key at the commit."""
@@ -381,12 +385,12 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> Done:
         """Store `value` under `key` at the commit. The transaction itself sees it at once."""
-        self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
+        self._writes.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return DONE
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> Done:
         """Store all pairs at the commit."""
-        self.raw.put_many(self._pairs(pairs, options), **options)
+        self._writes.put_many(self._pairs(pairs, options), **options)
         return DONE
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> Done:
@@ -398,91 +402,3 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
         """Delete these keys at the commit."""
         self.raw.delete_many(self._keys(keys), **options)
         return DONE
-
-
-class ClusterTransactionTyped[K, V](TransactionTyped[K, V]):
-    """A view of a transaction or a batch of a cluster, which several tasks may share.
-
-    The ranges that it deletes are checked against the keys of `reader`, which by default is the transaction."""
-
-    def __init__(self, raw: Any, key: Any, value: Any, *, hooks: TransactionHooks, reader: Any = None) -> None:
-        super().__init__(raw, key, value)
-        self.hooks = hooks
-        self._reader = raw if reader is None else reader
-
-    def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
-        """Return a view of another family in the same transaction, with the same types."""
-        return ClusterTransactionTyped(FamilyWithin.of(self.raw, name), *self._kinds, hooks=self.hooks)
-
-    def _latest(self, stored: bytes, data: bytes | None) -> bytes | None:
-        return self.hooks.latest(stored, data, self.raw.family if isinstance(self.raw, FamilyWithin) else None)
-
-    def _require_zones(self, wanted: Range, options: Mapping[str, Any]) -> Done:
-        check = self._zone_check(self._reader, wanted, options)
-        if check is None:
-            return DONE
-        self.hooks.check_at_commit(check.run_async)
-        return _Checked(check)
-
-
-class _Checked(Done):
-    """The result of a call whose check runs at the commit, or earlier if the result is awaited."""
-
-    def __init__(self, check: ZoneCheck) -> None:
-        self._check = check
-
-    def __await__(self) -> Generator[Any]:
-        return self._check.run_async().__await__()
-
-
-class DecodedScan[T](AsyncIterator[T]):
-    """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation.
-
-    An item that cannot be decoded raises, and the scan goes on with all the others."""
-
-    def __init__(self, scan: Any, decode: Callable[[Any], T], check: ZoneCheck | None = None) -> None:
-        self._scan = scan
-        self._decode = decode
-        self._check = check  # None once it has passed
-        self._fetched: list[Any] = []  # the other items of a `fetch` that has met such an item
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> T:
-        if self._check is not None:
-            await self._check.run_async()
-            self._check = None
-        return self._decode(self._fetched.pop(0) if self._fetched else await anext(self._scan))
-
-    async def fetch(self, count: int) -> list[T]:
-        """Return the next `count` items, or fewer at the end of the scan."""
-        if self._check is not None:
-            await self._check.run_async()
-            self._check = None
-        self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
-        decoded: list[T] = []
-        try:
-            decoded.extend(map(self._decode, self._fetched[: max(count, 0)]))
-        except Exception:
-            del self._fetched[len(decoded)]
-            raise
-        del self._fetched[: len(decoded)]
-        return decoded
-
-    async def close(self) -> None:
-        """Release what the scan holds."""
-        self._check, self._fetched = None, []
-        await self._scan.close()
-
-    aclose = close
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_error: object) -> None:
-        await self.close()
-
-
-class TypedScan[K, V](DecodedScan[tuple[K, V]]):
-    """The scan of a view, which yields pairs by default."""

@@ -3,10 +3,11 @@
 A store's own `pop`, `popitem`, `setdefault`, `increment` and `touch` run those of a transaction, and so are atomic.
 """
 
+import functools
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from types import CoroutineType
-from typing import Any, NamedTuple, NoReturn, cast, overload
+from typing import Any, NoReturn, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
 from nokv.api.numeric import addition
@@ -23,11 +24,58 @@ PAIR_BYTES = 64
 MISSING: Any = object()
 """The default of `pop`, which makes it raise for a missing key."""
 
+type Change[T] = Callable[[bytes, bytes | None], tuple[bytes | None, T]]
+"""Gets a key and its stored value, or None, and returns the next value and the result of the call.
+
+A next value of None deletes the key, and the stored object itself leaves it alone. A value that is replaced keeps its
+expiry. Every handle applies such a function atomically with `_modify(key, change)`, where the key None stands for the
+first one. It may call the function more than once."""
+
+
+def _take_value(_key: bytes, stored: bytes | None) -> tuple[None, bytes | None]:
+    return None, stored
+
+
+def _take_pair(key: bytes, stored: bytes | None) -> tuple[None, tuple[bytes, bytes | None]]:
+    return None, (key, stored)
+
+
+def _keep_or_store(default: Any, _key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
+    value = as_bytes(default, "value") if stored is None else stored  # raises for None
+    return value, value
+
 
 class TransactionMethods:
     """The derived methods of a blocking transaction.
 
     The subclass provides the basic ones, and `_replace`, which gives a key a new value and keeps its expiry."""
+
+    def _modify[T](
+        self: Any,
+        key: bytes | None,
+        change: Change[T],
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        family: FamilyLike = None,
+    ) -> T:
+        """Apply a `Change`. The time to live is for a key that did not exist."""
+        if key is not None:
+            stored = self.get(key, family=family)
+        elif first := self.scan(limit=1, family=family).fetch(1):
+            ((key, stored),) = first
+        else:
+            raise NotFound("there is no key left")
+        value, result = change(key, stored)
+        if value is stored:
+            pass
+        elif value is None:
+            self.delete(key, family=family)
+        elif stored is None:
+            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
+        else:
+            self._replace(key, value, family)
+        return result
 
     def count(
         self: Any,
@@ -46,17 +94,11 @@ class TransactionMethods:
     def pop[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        value = self.get(key, family=family)
-        if value is not None:
-            self.delete(key, family=family)
-        return popped(key, value, default)
+        return popped(key, self._modify(as_bytes(key), _take_value, family=family), default)
 
     def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        for key, value in self.scan(limit=1, family=family).fetch(1):
-            self.delete(key, family=family)
-            return key, value
-        raise NotFound("there is no key left")
+        return cast("tuple[bytes, bytes]", self._modify(None, _take_pair, family=family))
 
     def setdefault(
         self: Any,
@@ -68,11 +110,8 @@ class TransactionMethods:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        value: bytes | None = self.get(key, family=family)
-        if value is None:
-            value = as_bytes(cast("BytesLike", default), "value")  # raises for None
-            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
-        return value
+        change = functools.partial(_keep_or_store, default)
+        return cast(bytes, self._modify(as_bytes(key), change, ttl=ttl, ttl_ms=ttl_ms, family=family))
 
     def increment(
         self: Any, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
@@ -154,13 +193,6 @@ def refuse_coroutine(answer: CoroutineType[Any, Any, Any]) -> NoReturn:
     )
 
 
-class TransactionHooks(NamedTuple):
-    """The methods `_latest` and `_check_at_commit` of an asyncio transaction, which it lends to its typed views."""
-
-    latest: Callable[[bytes, bytes | None, Any], bytes | None]
-    check_at_commit: Callable[[Callable[[], Awaitable[None]]], None]
-
-
 class AsyncTransactionMethods:
     """The derived methods of an asyncio transaction. The subclass provides the basic ones.
 
@@ -187,6 +219,45 @@ class AsyncTransactionMethods:
             await self.rollback()
             raise
 
+    async def _modify[T](
+        self: Any,
+        key: bytes | None,
+        change: Change[T],
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        family: FamilyLike = None,
+    ) -> T:
+        """Apply a `Change`. The time to live is for a key that did not exist."""
+        if key is None:
+            key, stored = await self._first_pair(family)
+        else:
+            stored = self._latest(key, await self.get(key, family=family), family)
+        value, result = change(key, stored)
+        expiry = None
+        if stored is not None and value is not None and value is not stored:
+            expiry = await self._expiry_of(key, family)
+            if (latest := self._latest(key, stored, family)) is not stored:
+                stored = latest
+                value, result = change(key, stored)
+        if value is stored:
+            pass
+        elif value is None:
+            self.delete(key, family=family)
+        elif stored is None:
+            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
+        else:
+            self._replace(key, value, family, expiry)
+        return result
+
+    async def _first_pair(self: Any, family: FamilyLike) -> tuple[bytes, bytes]:
+        # If another task has deleted the first key during the scan, the next one is tried.
+        while first := await self.scan(limit=1, family=family).fetch(1):
+            ((key, value),) = first
+            if (value := self._latest(key, value, family)) is not None:
+                return key, value
+        raise NotFound("there is no key left")
+
     async def count(
         self: Any,
         start: Buffer | None = None,
@@ -204,21 +275,12 @@ class AsyncTransactionMethods:
     async def pop[D](self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        key = copied(key)
-        value = self._latest(key, await self.get(key, family=family), family)
-        if value is not None:
-            self.delete(key, family=family)
-        return popped(key, value, default)
+        key = as_bytes(key)
+        return popped(key, await self._modify(key, _take_value, family=family), default)
 
     async def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        # If another task has deleted the first key during the scan, the next one is tried.
-        while first := await self.scan(limit=1, family=family).fetch(1):
-            ((key, value),) = first
-            if (value := self._latest(key, value, family)) is not None:
-                self.delete(key, family=family)
-                return key, value
-        raise NotFound("there is no key left")
+        return cast("tuple[bytes, bytes]", await self._modify(None, _take_pair, family=family))
 
     async def setdefault(
         self: Any,
@@ -230,12 +292,8 @@ class AsyncTransactionMethods:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        key, default = copied(key), copied(default)
-        value: bytes | None = self._latest(key, await self.get(key, family=family), family)
-        if value is None:
-            value = as_bytes(default, "value")
-            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
-        return value
+        change = functools.partial(_keep_or_store, copied(default))
+        return cast(bytes, await self._modify(as_bytes(key), change, ttl=ttl, ttl_ms=ttl_ms, family=family))
 
     async def increment(
         self: Any, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
@@ -268,7 +326,7 @@ class AsyncTransactionMethods:
 async def count_async_rows(scan: Any) -> int:
     """Return the number of rows in a scan, which this consumes."""
     total = 0
-    while fetched := len(await scan.fetch(COUNTED_AT_ONCE)):
+    while fetched := len(await scan._next_page()):
         total += fetched
     return total
 

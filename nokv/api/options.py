@@ -43,3 +43,7 @@ class IncrementOptions(TouchOptions, total=False):
 class PutManyOptions(TouchOptions, total=False):
     atomic: bool
     bulk: bool
+
+
+class AddOptions(TouchOptions, total=False):
+    pass

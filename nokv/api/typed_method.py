@@ -127,41 +127,41 @@ if TYPE_CHECKING:
         def __call__(self, *, key: object, value: object) -> TransactionTyped[Any, Any]: ...
 
 
-def typed_method(make_view: Callable[[Any, Any, Any], object]) -> Any:
-    """Return the method `typed` for a class of handles whose own method `make_view(self, key, value)` builds a view.
-
-    That is where a handle lends its view the internal operations that it needs. Views are imported on first use."""
+def _typed_method(view_class: Callable[[], Any]) -> Any:
+    """Return the method `typed` for the handles whose views have this class, which is imported on first use."""
 
     def typed(self: object, *, key: Any, value: Any) -> Any:
         """Return a view with keys and values of these types instead of bytes.
 
-        A key is `str`, `bytes`, `int`, `float`, `bool`, `date`, `datetime`, `UUID`, or a tuple or NamedTuple of these,
-        and keeps its natural order. A value may also be a dataclass, a msgspec struct or a pydantic model. Either may
-        be a module with `dumps` and `loads`, such as `json`, or a pair of functions (encode, decode)."""
-        return make_view(self, key, value)
+        A key is `str`, `bytes`, `int`, `float`, `bool`, `date`, `datetime`, `UUID`, `Decimal` or an enum, any of these
+        or None, or a tuple or NamedTuple of those, and keeps its natural order. A value may also be a dataclass, a
+        msgspec struct or a pydantic model. Either may be a module with `dumps` and `loads`, such as `json`, or a pair
+        of functions (encode, decode)."""
+        from nokv.api.view_codecs import codecs_for
+
+        return view_class()(self, codecs_for(key, value))
 
     return typed
 
 
-def _blocking_view(self: Any, key: Any, value: Any) -> object:
+def _blocking_view() -> Any:
     from nokv.api.typed import Typed
 
-    return Typed(self, key, value, atomically=getattr(self, "_atomically", None))
+    return Typed
 
 
-def _async_view(self: Any, key: Any, value: Any) -> object:
+def _async_view() -> Any:
     from nokv.api.async_typed import AsyncTyped
 
-    return AsyncTyped(self, key, value, atomically=getattr(self, "_atomically", None))
+    return AsyncTyped
 
 
-def _async_transaction_view(self: Any, key: Any, value: Any) -> object:
-    from nokv.api.async_typed import ClusterTransactionTyped
-    from nokv.api.derived import TransactionHooks
+def _async_transaction_view() -> Any:
+    from nokv.api.async_typed import TransactionTyped
 
-    return ClusterTransactionTyped(self, key, value, hooks=TransactionHooks(self._latest, self._check_at_commit))
+    return TransactionTyped
 
 
-blocking_typed = cast("TypedMethod", typed_method(_blocking_view))
-async_typed = cast("AsyncTypedMethod", typed_method(_async_view))
-async_transaction_typed = cast("TransactionTypedMethod", typed_method(_async_transaction_view))
+blocking_typed = cast("TypedMethod", _typed_method(_blocking_view))
+async_typed = cast("AsyncTypedMethod", _typed_method(_async_view))
+async_transaction_typed = cast("TransactionTypedMethod", _typed_method(_async_transaction_view))

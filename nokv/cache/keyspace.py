@@ -24,11 +24,9 @@ class FamilyKeys:
     def __init__(self, handle: Any, family: Any) -> None:
         self.handle = handle
         self._family = family
-        # A transaction takes the family as an argument. For a database, the family object has the methods.
-        is_transaction = hasattr(handle, "commit")
+        keys = family if handle._kind == "store" else handle.family(family)
         for name in KEY_METHODS:
-            method = partial(getattr(handle, name), family=family) if is_transaction else getattr(family, name)
-            setattr(self, name, method)
+            setattr(self, name, getattr(keys, name))
         if hasattr(handle, "_get_in"):  # In a shared directory, this saves each hit a call of Python code.
             self.get = partial(handle._get_in, family)
 

@@ -15,7 +15,6 @@ refusals off.
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from itertools import filterfalse, islice
 from typing import Any
 
@@ -123,17 +122,6 @@ def _listed(names: list[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (" and more" if len(names) > NAMED_MAX else "")
 
 
-class _InFamily:
-    """A transaction or a batch whose methods all work on one family."""
-
-    def __init__(self, writer: Any, family: str) -> None:
-        self._writer = writer
-        self._family = family
-
-    def __getattr__(self, name: str) -> Any:
-        return partial(getattr(self._writer, name), family=self._family)
-
-
 class Selection:
     """One family of an open store. `data` reads and writes it, within `transaction` if there is one.
 
@@ -152,7 +140,7 @@ class Selection:
 
     def within(self, writer: Any) -> Any:
         """Return this family as a transaction or a batch sees it."""
-        return writer if self.family is None else _InFamily(writer, self.family)
+        return writer if self.family is None else writer.family(self.family)
 
     # -- arguments. These methods read outside the transaction, so they cannot make it conflict. ----------------------
     def key(self, text: str, what: str = "key") -> bytes:

@@ -13,6 +13,7 @@ A raw key is a key as the servers store it, which in a named family begins with 
 
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
+import contextlib
 import os
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -21,7 +22,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, checked_slices, decode_batch, expiry_after
-from nokv._ext.base.scopes import check_write
+from nokv._ext.base.scopes import Outside, check_write
 from nokv.api.arguments import (
     IN_MEMORY,
     as_bytes,
@@ -33,7 +34,9 @@ from nokv.api.arguments import (
     missing_key,
     scan_range,
 )
-from nokv.api.derived import MISSING
+from nokv.api.declare_method import async_declare
+from nokv.api.derived import DONE, MISSING, Change, Done
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
@@ -43,6 +46,7 @@ from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend
 from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.cluster_backend import ClusterBackend
+from nokv.client.family_writes import FamilyWrites
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import (
     BatchFamily,
@@ -57,10 +61,12 @@ from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.cluster.keyspace import PLAIN_NAME, Keyspace, check_family_name
 from nokv.env.pacing import paced
-from nokv.errors import Conflict, UsageError
+from nokv.errors import Conflict, NotSupported, UsageError
 from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.kinds import Kind
+    from nokv.api.zones import ZoneCheck
     from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
     from nokv.client.watch import AsyncClusterWatcher
 
@@ -82,6 +88,12 @@ class AsyncWrites(AsyncReads):
 
     _space: Keyspace
     _backend: Backend
+    _known: Kind | None = None
+    """The fields of the class with which a typed view writes through this handle."""
+
+    def _writes(self, backend: Backend) -> Backend | FamilyWrites:
+        """Return the object that takes this handle's plain writes."""
+        return backend
 
     @property
     def backend(self) -> Backend:
@@ -107,12 +119,17 @@ class AsyncWrites(AsyncReads):
         follower = self.reads_from_follower if read is None else from_follower(read)
         raw = self._space.wrap(key if type(key) is bytes else as_bytes(key))
         value = await self.backend.get(raw, timeout_s, follower)
+        if self._version:
+            await self._confirm(timeout_s)
         return default if value is None else value
 
     async def get_versioned(self, key: Buffer, *, timeout_s: Timeout = None) -> tuple[bytes | None, int]:
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0)."""
         deadline = self.backend.deadlines.deadline(timeout_s)
-        return await self.backend.get_versioned(self._space.wrap(as_bytes(key)), deadline)
+        found = await self.backend.get_versioned(self._space.wrap(as_bytes(key)), deadline)
+        if self._version:
+            await self._confirm(timeout_s)
+        return found
 
     async def ttl(self, key: Buffer, *, timeout_s: Timeout = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -181,9 +198,9 @@ class AsyncWrites(AsyncReads):
         if expect is not None:
             return await self._write_expecting(raw, value, expect, ttl_ms, timeout_s)
         if ttl_ms is None:
-            await backend.write_one(raw, value, timeout_s)
+            await self._writes(backend).write_one(raw, value, timeout_s)
         else:
-            await backend.put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+            await self._writes(backend).put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
         return None
 
     async def delete(
@@ -196,7 +213,7 @@ class AsyncWrites(AsyncReads):
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is None:
-            await backend.write_one(raw, None, timeout_s)
+            await self._writes(backend).write_one(raw, None, timeout_s)
         else:
             await self._write_expecting(raw, None, expect, None, timeout_s)
 
@@ -207,7 +224,9 @@ class AsyncWrites(AsyncReads):
         backend = self.backend
         expect = check_version(expect)
         try:
-            version = await backend.write_expecting(raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s))
+            version = await self._writes(backend).write_expecting(
+                raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s)
+            )
         except Conflict as error:
             unwrap_conflict(backend, error)
             raise
@@ -233,7 +252,7 @@ class AsyncWrites(AsyncReads):
         if (ttl_ms := milliseconds(ttl, ttl_ms)) is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
         if not atomic:
-            await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
+            await self._bulk_load(ttl_ms, timeout_s).run(pairs)
             return
 
         check_write(self.backend)
@@ -245,11 +264,16 @@ class AsyncWrites(AsyncReads):
         if backend.unfixed:
             await fix_read_points(backend)
         if len(items) > 1:
-            await backend.put_whole(items, ttl_ms, deadline)
+            await self._writes(backend).put_whole(items, ttl_ms, deadline)
         elif ttl_ms is None:  # A single pair is atomic on every server.
-            await backend.write(items, deadline)
+            await self._writes(backend).write(items, deadline)
         else:
-            await backend.put_expiring(items, ttl_ms, deadline)
+            await self._writes(backend).put_expiring(items, ttl_ms, deadline)
+
+    _put_stream = put_many
+
+    def _bulk_load(self, ttl_ms: int | None, timeout_s: Timeout) -> BulkLoad:
+        return BulkLoad(self.backend, self._space, ttl_ms, timeout_s, self._writes(self.backend))
 
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
@@ -271,7 +295,7 @@ class AsyncWrites(AsyncReads):
         if (bounds := raw_range(self._space, deleted_range(start, end, prefix))) is not None:
             check_write(self.backend)
             await fix_read_points(self.backend)
-            await self.backend.delete_range(*bounds, timeout_s)
+            await self._writes(self.backend).delete_range(*bounds, timeout_s)
 
     async def clear(self, *, sync: object = None, timeout_s: Timeout = None) -> None:
         """Delete every key, as `delete_range` deletes a range."""
@@ -342,10 +366,20 @@ class AsyncWrites(AsyncReads):
             backend.counters = Counters(backend.add, backend.deadlines, backend.unfixed)
         if backend.unfixed:
             await fix_read_points(backend)
-        return await backend.counters.increment(
+        together = partial(
+            backend.counters.increment,
             (space, key, added, ttl_ms),
             backend.deadlines.timeout(timeout_s),
             lambda function: self._run(function, ATTEMPTS_MAX, timeout_s, isolation=None),
+        )
+        writes = self._writes(backend)
+        if isinstance(writes, Backend):
+            return await together()
+        return await writes.either(
+            together,
+            lambda: self._atomically(
+                lambda txn, family: txn.increment(key, cast(Any, added), ttl_ms=ttl_ms, family=family), timeout_s
+            ),
         )
 
     async def touch(
@@ -360,7 +394,7 @@ class AsyncWrites(AsyncReads):
         from nokv.client.txn.transaction import AsyncClusterBatch
 
         async with AsyncClusterBatch(self.backend, timeout_s) as batch:
-            batch.delete_many(keys, self._space)
+            batch.delete_many(keys, cast(FamilyLike, self))
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
@@ -370,13 +404,32 @@ class AsyncWrites(AsyncReads):
 
         return AsyncClusterWatcher(new_feed(self.backend, prefix, self._space, after))
 
+    def _for_class(self, known: Kind | None, version: int = 0) -> AsyncClusterFamily:
+        """Return a twin whose puts keep the fields that the class `known` lacks, and that ends after this `version`."""
+        twin = AsyncClusterFamily(self.backend, self.reads_from_follower, self._space)
+        twin._known, twin._version = known, version or self._version
+        return twin
+
+    async def _modify[T](
+        self, key: bytes | None, change: Change[T], *, sync: object = None, timeout_s: Timeout = None, **options: Any
+    ) -> T:
+        """Apply a `Change` atomically."""
+        return await self._atomically(lambda txn, family: txn._modify(key, change, family=family, **options), timeout_s)
+
+    def _check_zones(self, begin: Callable[[Any], ZoneCheck | None], batch: AsyncClusterBatch | WriteBatch) -> Done:
+        """Check a range against this handle's keys. If the batch read them itself, it could conflict."""
+        if not isinstance(batch, WriteBatch):
+            return batch._commit_after(begin(self))
+        begin(None)  # Nothing can be awaited for such a batch, so this refuses a range that needs the check.
+        return DONE
+
     async def _atomically[T](
-        self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[T]], timeout_s: Timeout = None
+        self, function: Callable[[AsyncClusterTransaction, Any], Awaitable[T]], timeout_s: Timeout = None
     ) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         check_write(self.backend)
         isolation = self.backend.one_key_isolation
-        return await self._run(lambda txn: function(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
+        return await self._run(lambda txn: function(txn, self), ATTEMPTS_MAX, timeout_s, isolation)
 
     def _run[T](
         self, function: Callable[[Any], Awaitable[T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
@@ -387,6 +440,8 @@ class AsyncWrites(AsyncReads):
 class AsyncClusterFamily(AsyncWrites):
     """A named keyspace of a cluster, with the same read and write methods as the client."""
 
+    _kind = "family"
+
     def __init__(self, backend: Backend, follower: bool, space: Keyspace) -> None:
         super().__init__(backend, follower, space, None)
         self.name, self.id = space.name, space.id
@@ -394,7 +449,15 @@ class AsyncClusterFamily(AsyncWrites):
     @property
     def _family(self) -> BatchFamily:
         """The object that a `WriteBatch` stores for this handle."""
-        return batch_family(self._space, self._home)
+        return batch_family(self._space, self._home, self._version)
+
+    def _writes(self, backend: Backend) -> FamilyWrites:
+        return FamilyWrites(backend, self)
+
+    def _check_version(self) -> None:
+        """Raise SchemaMismatch if this client knows that the family has been upgraded beyond this handle's version."""
+        if (declarations := self.backend.declarations) is not None:
+            declarations.check_known(self._space, self._version)
 
     def __repr__(self) -> str:
         return f"<Family {self.name!r} id={self.id}>"
@@ -402,6 +465,8 @@ class AsyncClusterFamily(AsyncWrites):
 
 class AsyncClient(AsyncWrites, AbsentMethods):
     """A client for asyncio. Its own read and write methods work on the plain family. `async with` closes it."""
+
+    _kind = "store"
 
     def __init__(self, backend: Backend, read: ReadFrom = "leader", versions: Versions = "unique") -> None:
         super().__init__(backend, from_follower(read), backend.plain, None)
@@ -509,6 +574,11 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         for family in batch._handles:
             check_same_database(family, self)
         async with self.write_batch(timeout_s=timeout_s) as txn:
+            for handle in batch._handles:
+                txn._note_twin(handle.name, None, handle._version)
+            for family_id, classes in batch._classes.items():
+                for known in classes:
+                    txn._written_by(known, await txn.keyspace(family_of_batch_id(family_id)))
             # Decode the batch, and repeat each operation in a transaction. `spaces` caches its families by id.
             spaces: dict[int, Keyspace] = {}
             _, operations = decode_batch(batch.payload(ANY_SEQUENCE)) if len(batch) else (0, [])
@@ -540,6 +610,11 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     async def families(self, *, timeout_s: Timeout = None) -> dict[str, int]:
         """Return the id of each family by its name, including the plain one."""
+        ids = await self._stored_families(timeout_s)
+        return {name: number for name, number in ids.items() if name != RECORDS_FAMILY}
+
+    async def _stored_families(self, timeout_s: Timeout = None) -> dict[str, int]:
+        """Like `families`, with the hidden one that has the declarations. A copy of the database needs all of these."""
         ids = (await self.backend.catalog(0, self.backend.deadlines.deadline(timeout_s))).ids
         self.backend.family_names.update((number, name) for name, number in ids.items())
         return {PLAIN_NAME: 0, **ids}
@@ -550,6 +625,30 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         check_write(self.backend)
         await fix_read_points(self.backend)
         await self.backend.drop_family(name, deadline)
+
+    # -- declarations (nokv/api/schema/procedures.py calls the private methods) ---------------------------------------
+    declare = async_declare
+
+    def _outside(self) -> contextlib.AbstractContextManager[None]:
+        return Outside()
+
+    def _check_can_declare(self) -> None:
+        if self.mode != "cluster":
+            raise NotSupported(f"declare() is not supported on {self.mode}, which has no families", hint="use typed()")
+
+    async def _hidden_family(self) -> AsyncClusterFamily:
+        await self.backend.check_can_fence(self.backend.deadlines.deadline(None))
+        return await self.family(RECORDS_FAMILY, create=True)
+
+    async def _see_declarations(self) -> None:
+        from nokv.client.declarations import Declarations
+
+        await Declarations.of(self.backend).reload(self.backend.deadlines.deadline(None))
+
+    async def _announce(self, family: Any, *, outlasts_readers: bool) -> None:
+        from nokv.client.declarations import Declarations
+
+        await Declarations.of(self.backend).announce(family._space, outlasts_readers=outlasts_readers)
 
     # -- methods of a directory that do nothing here ------------------------------------------------------------------
     async def sync(self) -> None:

@@ -104,6 +104,14 @@ class Claim(Protocol):
         """Like `release`, for a caller on the client's event loop."""
 
 
+class KnownDeclarations(Protocol):
+    """The questions that `Declarations` (declarations.py) answers without a request."""
+
+    def governs(self, space: Keyspace) -> bool: ...
+    def never_expires(self, space: Keyspace) -> bool: ...
+    def check_known(self, space: Keyspace, version: int) -> None: ...
+
+
 class Restarts:
     """The pauses of a commit that begins again after a Conflict. A `with` block or `close` ends them."""
 
@@ -158,6 +166,8 @@ class Backend(ABC):
 
     tls: Tls | None = None
     pacing: Pacing | None = None
+    declarations: KnownDeclarations | None = None
+    """None until the client first declares a family, or is refused by a declared one."""
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
@@ -270,6 +280,14 @@ class Backend(ABC):
 
     async def drop_family(self, name: str, deadline: float) -> None:
         """Delete a family and its keys atomically. Raise NotFound if it does not exist."""
+        raise self._no_families()
+
+    async def fence(self, space: Keyspace, deadline: float) -> None:
+        """Make a named family refuse every write whose `Commit.declared_ts` was taken before this call."""
+        raise self._no_families()
+
+    async def check_can_fence(self, deadline: float) -> None:
+        """Raise unless `fence` is possible."""
         raise self._no_families()
 
     def _no_families(self) -> NotSupported:

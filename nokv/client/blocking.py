@@ -24,7 +24,9 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, cast, overlo
 from nokv._ext.base.batch import checked_pairs
 from nokv._ext.base.scopes import Outside, check_write
 from nokv._ext.typed.scans import WrappedScan
+from nokv._ext.typed.within import TransactionFamily
 from nokv.api.arguments import check_bulk, copied
+from nokv.api.declare_method import blocking_declare
 from nokv.api.derived import MISSING, TransactionMethods
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
@@ -53,6 +55,8 @@ from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.kinds import Kind
     from nokv.client.watch import ClusterWatcher
 
 
@@ -77,6 +81,10 @@ class Wrapper:
     def _home(self) -> frozenset[str] | None:
         """See `check_same_database`."""
         return getattr(self._inner, "_home", None)
+
+    @property
+    def _kind(self) -> str:
+        return cast(str, self._inner._kind)
 
     def _here[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result.
@@ -202,6 +210,9 @@ class BlockingReads(Wrapper, ReadMapping):
 
         return _rows(self._live, self._here(self._inner._unambiguous(begin, options.get("timeout_s"))))
 
+    def _scan_index(self, query: IndexQuery, **options: Any) -> WrappedScan[Any]:
+        return self._scan(lambda: self._inner._scan_index(query, **options), options)
+
     def iterator(
         self,
         start: Buffer | None = None,
@@ -270,7 +281,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
             return
 
         async def begin() -> BulkLoad:
-            return BulkLoad(self._inner.backend, self._keyspace(), ttl_ms, timeout_s)
+            return self._inner._bulk_load(ttl_ms, timeout_s)
 
         self._here(begin()).run_blocking(pairs, self._live().run)
 
@@ -300,12 +311,18 @@ class BlockingWrites(BlockingReads, StoredMapping):
         """Return the keyspace of this handle's family."""
         return cast(Keyspace, family_of(self._inner.backend, cast(FamilyLike, self._inner)))
 
-    def _atomically[T](self, function: Callable[[Any, Any], T], sync: bool | None = None) -> T:
+    def _for_class(self, known: Kind | None, version: int = 0) -> ClusterFamily:
+        owner: ClusterClient = getattr(self, "_owner", cast(Any, self))
+        return ClusterFamily._of_client(owner, self._inner._for_class(known, version))
+
+    def _atomically[T](
+        self, function: Callable[[Any, Any], T], sync: bool | None = None, timeout_s: Timeout = None
+    ) -> T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self._inner.backend.one_key_isolation
         check_write(self._inner.backend)
         with Outside():  # This is one write, which a signal handler may interrupt with its own.
-            return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
+            return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s, isolation)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
         """Wait for the snapshot or the commit id of an asyncio transaction, and return its blocking form."""
@@ -454,6 +471,19 @@ class ClusterClient(BlockingWrites, AbsentMethods):
     sync = blocking(AsyncClient.sync)
     flush = blocking(AsyncClient.flush)
     refresh = blocking(AsyncClient.refresh)
+    declare = blocking_declare
+    _stored_families = blocking(AsyncClient._stored_families)
+    _see_declarations = blocking(AsyncClient._see_declarations)
+    _announce = blocking(AsyncClient._announce)
+
+    def _outside(self) -> contextlib.AbstractContextManager[None]:
+        return Outside()
+
+    def _check_can_declare(self) -> None:
+        self._inner._check_can_declare()
+
+    def _hidden_family(self) -> ClusterFamily:
+        return ClusterFamily._of_client(self, self._live().run(self._inner._hidden_family()))
 
     def family(self, name: str, *, create: bool = False, timeout_s: Timeout = None) -> ClusterFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
@@ -580,6 +610,11 @@ class ClusterFamily(BlockingWrites):
     id: int = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
     _space = _attribute("_space", None)
     _family = _attribute("_family", None)
+    _known = _attribute("_known", None)
+    _version = _attribute("_version", None)
+
+    def _check_version(self) -> None:
+        self._inner._check_version()
 
     @classmethod
     def _of_client(cls, client: ClusterClient, inner: AsyncClusterFamily) -> Self:
@@ -611,6 +646,11 @@ class ClusterSnapshot(BlockingReads):
         """Return a view of one family at this snapshot. Raise NotFound if there is no such family."""
         view = BlockingReads(self._live, self._inner.family(name))
         view.get_many([])  # looks the family up
+        return view
+
+    def _part_for(self, family: ClusterFamily) -> BlockingReads:
+        view = BlockingReads(self._live, self._inner._part_for(family._inner))
+        view.get_many([])  # looks the family up, or checks its version
         return view
 
     def close(self) -> None:
@@ -656,10 +696,29 @@ class ClusterTransaction(Wrapper, TransactionMethods):
 
     def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
         """Store a new value for `key`, and keep its expiry time."""
-        expiry = self._live().run(self._inner._expiry_of(key, family))
+        expiry = self._here(self._inner._expiry_of(key, family))
         self._inner._replace(key, value, family, expiry)
 
     typed = blocking_typed
+
+    def family(self, name: FamilyLike) -> TransactionFamily:
+        """Return a handle that reads and writes the family `name` in this transaction."""
+        return TransactionFamily(self, name)
+
+    def _for_class(self, known: Kind) -> TransactionFamily:
+        return TransactionFamily(self, None, known)
+
+    def _written_by(self, known: Kind, family: FamilyLike) -> None:
+        self._find(family)
+        self._inner._written_by(known, family)
+
+    def _write_as_is(self) -> None:
+        self._inner._write_as_is()
+
+    _stored_expiries = blocking(AsyncClusterTransaction.stored_expiries)
+
+    def _scan_index(self, query: IndexQuery, *, family: FamilyLike) -> WrappedScan[Any]:
+        return _rows(self._live, self._inner._scan_index(query, family=family))
 
     def outside(self) -> contextlib.AbstractContextManager[None]:
         """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""

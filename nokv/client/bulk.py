@@ -17,6 +17,7 @@ from nokv._ext.base.scopes import check_write
 from nokv.api.derived import update_batches
 from nokv.api.types import Pairs, Timeout
 from nokv.client.backend import Backend, Pair
+from nokv.client.family_writes import FamilyWrites
 from nokv.client.txn.readpoint import fix_read_points
 from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Indeterminate, NoKVError
@@ -58,11 +59,19 @@ class BulkLoad:
 
     `timeout_s` bounds the whole load. If it is None, each slice gets the client's timeout."""
 
-    def __init__(self, backend: Backend, space: Keyspace, ttl_ms: int | None, timeout_s: Timeout) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        space: Keyspace,
+        ttl_ms: int | None,
+        timeout_s: Timeout,
+        writes: FamilyWrites | Backend | None = None,
+    ) -> None:
         if ttl_ms is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
         check_write(backend)
         self._backend = backend
+        self._writes = writes or backend
         self._space = space
         self._ttl_ms = ttl_ms
         deadline = backend.deadlines.deadline(timeout_s)
@@ -191,4 +200,5 @@ class BulkLoad:
         backend, ttl_ms = self._backend, self._ttl_ms
         self._has_begun = True
         deadline = backend.deadlines.deadline(None) if self._deadline is None else self._deadline
-        await (backend.write(pairs, deadline) if ttl_ms is None else backend.put_expiring(pairs, ttl_ms, deadline))
+        writes = self._writes
+        await (writes.write(pairs, deadline) if ttl_ms is None else writes.put_expiring(pairs, ttl_ms, deadline))

@@ -1,11 +1,13 @@
 """The catalog of a cluster's families. It is one ordinary value, which transactions change."""
 
+import contextlib
 from collections.abc import Callable
 
-from nokv.client.backend import Backend, Commit, Restarts, Scan
+from nokv.api.hidden import RECORDS_FAMILY, check_not_hidden, declaration_key, expiry_mark_key, own_prefix
+from nokv.client.backend import Backend, Commit, Restarts, Scan, too_old
 from nokv.client.hold import Hold
 from nokv.cluster.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, KeyRange, Keyspace, decode_catalog, encode_catalog
-from nokv.errors import Conflict, PreconditionFailed, UsageError
+from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
 
 
 async def read_catalog(backend: Backend, read_ts: int, deadline: float) -> Catalog:
@@ -34,7 +36,21 @@ async def remove_family(backend: Backend, name: str, deadline: float) -> None:
         del catalog.ids[space.name]
         return space
 
-    await _change(backend, remove, deadline)
+    check_not_hidden(name)
+    catalog = await _change(backend, remove, deadline)
+    if RECORDS_FAMILY in catalog.ids:
+        await _remove_entries(backend, name, catalog.find(RECORDS_FAMILY))
+
+
+async def _remove_entries(backend: Backend, name: str, hidden: Keyspace) -> None:
+    """Delete the entries of a family that has been dropped, unless its name has been declared again."""
+    from nokv.client.txn.transaction import AsyncClusterTransaction
+
+    with contextlib.suppress(Conflict):  # A new declaration deletes them itself.
+        async with AsyncClusterTransaction(backend, None) as txn:
+            has_rows = await txn.scan(prefix=own_prefix(name), limit=1, values=False, family=hidden)
+            if has_rows and await txn.get(declaration_key(name), family=hidden) is None:
+                txn.delete_range(prefix=own_prefix(name), family=hidden)
 
 
 async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
@@ -65,12 +81,22 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
             await _check_unused(backend, catalog.find(name), hold)
 
         # 3. Write it back, and delete the keys of a dropped family in the same commit.
-        writes = [(CATALOG_KEY, encode_catalog(catalog))]
+        writes: list[tuple[bytes, bytes | None]] = [(CATALOG_KEY, encode_catalog(catalog))]
         commit = Commit(writes, expiries={}, hold=hold, began_s=began_s, has_read=True)
         if dropped is not None:
             cleared = [dropped.bounds(b"", b"")]
             commit = commit._replace(cleared=cleared, drops=True)
-        await backend.commit(commit, deadline)
+        if dropped is None or RECORDS_FAMILY not in catalog.ids:
+            await backend.commit(commit, deadline)
+            return catalog
+
+        # The family may be declared, and then its declaration goes with it.
+        hidden = catalog.find(RECORDS_FAMILY)
+        writes += [(hidden.wrap(key(dropped.name)), None) for key in (declaration_key, expiry_mark_key)]
+        try:
+            await backend.commit(commit._replace(writes=sorted(writes), declared_ts=hold.timestamp), deadline)
+        except NotFound as error:  # It has been fenced since this attempt began.
+            raise too_old(CATALOG_KEY) from error
         return catalog
 
     with Restarts(backend) as restarts:

@@ -104,11 +104,11 @@ def unwrap_conflict(backend: Backend, error: Conflict) -> None:
     error.args = (error.args[0].replace(repr(raw[:64]), repr(error.first[:64])), *error.args[1:])
 
 
-def batch_family(space: Keyspace, home: frozenset[str]) -> BatchFamily:
+def batch_family(space: Keyspace, home: frozenset[str], version: int) -> BatchFamily:
     """Return the object that stands for `space` of the cluster at `home` in every `nokv.WriteBatch` of the process."""
     with _batch_mutex:
         for known in _in_batches.values():
-            if (known.space.id, known.space.name, known._home) == (space.id, space.name, home):
+            if (known.space.id, known.space.name, known._home, known._version) == (space.id, space.name, home, version):
                 return known
 
         # Take the highest free number. The plain family has the id 0, and is always number 0.
@@ -117,7 +117,7 @@ def batch_family(space: Keyspace, home: frozenset[str]) -> BatchFamily:
         if number is None:
             raise UsageError("the batches of this process refer to too many families", hint="use db.write_batch()")
         family = _in_batches[number] = BatchFamily(space.name, number)
-        family.space, family._home = space, home
+        family.space, family._home, family._version = space, home, version
         return family
 
 

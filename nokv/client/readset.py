@@ -68,6 +68,17 @@ class ReadSet:
         others.version_tokens = {key: token for key, token in self.version_tokens.items() if key not in keys}
         return others
 
+    def joined(self, earlier: ReadSet | None) -> ReadSet:
+        """Return these reads together with others. For a key that both have, the `earlier` value counts."""
+        if earlier is None:
+            return self
+        both = ReadSet()
+        both.ranges = self.ranges + earlier.ranges
+        both.values = self.values | earlier.values
+        both.expiries = self.expiries | earlier.expiries
+        both.version_tokens = self.version_tokens | earlier.version_tokens
+        return both
+
     def covers(self, key: bytes) -> bool:
         """Return True if `key` was read, or is in the range of a scan.
 

@@ -44,18 +44,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import nokv
-from nokv._ext.base.batch import FamilyRef, WriteBatch
+from nokv._ext.base.batch import StaleBatch, WriteBatch
 from nokv._ext.base.budget import refuse_inline
-from nokv._ext.base.scopes import check_write
+from nokv._ext.base.scopes import Held, Outside, check_write
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core, coarse_ns
 from nokv._ext.db.transaction import run
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
 from nokv.api.arguments import as_bytes, check_isolation, check_same_database, check_sequence
+from nokv.api.declare_method import blocking_declare
+from nokv.api.hidden import RECORDS_FAMILY, check_not_hidden, ranges_of
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
-from nokv.engine.claims import Claims
+from nokv.engine.claims import Claims, TaskWrite
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
@@ -77,6 +79,7 @@ from nokv.env.signals import finish_first
 from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.kinds import Kind
     from nokv.api.stats import Stats
     from nokv.engine.attempts import Attempts
     from nokv.engine.background.compactor import Merge
@@ -100,6 +103,7 @@ def _deletion_of(family: int) -> WriteBatch:
     """Return a batch that deletes every key of a family."""
     batch = WriteBatch()
     batch.delete_range(prefix=b"", family=family)
+    batch._as_is = True
     return batch
 
 
@@ -157,6 +161,7 @@ class DB(Core, DirectoryMapping):
 
     It is also a mapping of bytes to bytes, which holds the plain family."""
 
+    _kind = "store"
     _wal: Wal
     _log_type: type[Wal] = Wal
     _background: Background | None = None  # the parts, unless the database is read-only
@@ -196,7 +201,7 @@ class DB(Core, DirectoryMapping):
         self._claimed_mode = mode
         has_threads = executor is None and not read_only
         self._access = Access(path, read_only=read_only, calls=Undisturbed() if has_threads else None)
-        self._family_handles: weakref.WeakValueDictionary[str, Family] = weakref.WeakValueDictionary()
+        self._family_handles: weakref.WeakValueDictionary[object, Family] = weakref.WeakValueDictionary()
         self._claims = Claims()
         self._on_flush: list[Callable[[], None]] = []
         self.durability = durability
@@ -243,6 +248,7 @@ class DB(Core, DirectoryMapping):
         if not read_only:
             try:
                 background.begin(self)
+                self._see_declarations()
             except BaseException:
                 self._stop_threads()  # the caller releases the directory's lock
                 raise
@@ -359,9 +365,21 @@ class DB(Core, DirectoryMapping):
         If `check` raises, nothing is written and the exception propagates. `check` may read, but must not write. This
         also raises ReadOnly, Closed, and NotFound for a family that does not exist.
         """
-        writer = self._writable().writer
+        self._check_open()
         check_write(self)
         batch._check_owner(self)
+        while True:
+            with contextlib.suppress(StaleBatch):
+                self._see_families()
+                if not self._must_keep(batch):
+                    return self._write_if(batch, check, sync)
+                from nokv.engine.declarations import write_if
+
+                return write_if(self, batch, check, sync)
+
+    def _write_if(self, batch: WriteBatch, check: Callable[[], None], sync: bool | None) -> None:
+        """Make one attempt of `write_if`. Raise StaleBatch if the batch has not been held to the declarations."""
+        writer = self._writable().writer
         self._admit(batch)
         if writer.is_nested():  # a nested write cannot keep other writers out, so `check` may be called again
             writer.commit(self, batch, check)
@@ -377,6 +395,17 @@ class DB(Core, DirectoryMapping):
         self._admit(batch)
         writer.commit(self, batch, check)
         writer.logged(self, sync)
+
+    def _write_kept(self, batch: WriteBatch, sync: bool | None, log: bool) -> None:
+        """Write a batch that the compiled code has refused, because it has not been held to the declarations."""
+        from nokv._ext.db import keeping
+
+        try:
+            keeping.write(self, batch, sync, log)
+        except Held:
+            if (call := TaskWrite.current(self)) is not None:
+                call.batch = batch  # Its task may write this later, when the derived entries are out of date.
+            raise
 
     def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
         """Wait for the transactions with priority that `batch` would defeat. See `Claims.admit`."""
@@ -402,7 +431,7 @@ class DB(Core, DirectoryMapping):
         after = check_sequence(after)
         number = self._family_number(family)
         prefix = as_bytes(prefix, "prefix")
-        handle = self._find_family(family if isinstance(family, str) else number)
+        handle = self._find_family(number if family is None else family)
         if handle is None:
             raise NotFound(f"family {number} does not exist")
         check_family = partial(self._family_number, handle)  # raises NotFound after a drop
@@ -494,14 +523,33 @@ class DB(Core, DirectoryMapping):
                 return handle
             mark_dropped(self._family_handles, self._versions.families)
 
-    def _find_family(self, family: str | int | FamilyRef) -> Family | None:
+    def _twin_of(self, family: Family, known: Kind | None, version: int) -> Family:
+        """Return the handle of `Family._for_class`. It is registered like the family's own, so that it ends with
+        that."""
+        if family._dropped:
+            return family  # It refuses every call.
+        key = family.name, known, version
+        twin = self._family_handles.get(key)
+        if twin is None or twin._dropped:
+            twin = self._family_type(self, family.name, family.id)
+            twin._known, twin._version = known, version
+            with self._access.handles:
+                registered = self._family_handles.get(key)
+                if registered is not None and not registered._dropped:
+                    return registered
+                self._family_handles[key] = twin
+            if family._dropped:  # meanwhile
+                twin._refusal, twin._dropped = family._refusal, True
+        return twin
+
+    def _find_family(self, family: object) -> Family | None:
         """Return the handle for a name, an id or a handle. Raise NotFound, or return None for an unknown id."""
         if not isinstance(family, (str, int)):
             return self._own_family(family)
         if isinstance(family, str):
             self._family_id(family)  # so that even a malformed name raises NotFound
             return self.family(family)
-        name = next((name for name, number in self.families().items() if number == family), None)
+        name = next((name for name, number in self._stored_families().items() if number == family), None)
         return None if name is None else self.family(name)
 
     def _own_family(self, handle: object) -> Family:
@@ -569,6 +617,7 @@ class DB(Core, DirectoryMapping):
         """
         self._check_open()
         check_write(self)
+        check_not_hidden(name)
         if self._family_id(name) < FIRST_FREE_FAMILY:
             raise UsageError(f"the family {name!r} belongs to every database", hint="clear() empties the plain one")
         if self.mode != STANDALONE:
@@ -582,24 +631,68 @@ class DB(Core, DirectoryMapping):
             background = self._writable()
             self._dropping = self._family_id(name)
             try:
-                self._empty_family(background, self._dropping)
+                self._empty_family(background, self._dropping, declared_as=name)
                 background.versions.drop_family(name)
             except OSError as error:
                 raise self._access.failed(self, "dropping a family", error) from error
             mark_dropped(self._family_handles, background.versions.families)
             self._dropping = None
+            self._see_declarations()
             background.writer.wake_watchers()
             background.compactor.show(self)
 
-    def _empty_family(self, background: Background, number: int) -> None:
+    def _empty_family(self, background: Background, number: int, declared_as: str | None = None) -> None:
         """Delete all keys of a family durably, even against a power loss. The caller holds the write lock."""
-        background.writer.append(self, _deletion_of(number))
+        batch = _deletion_of(number)
+        hidden = background.versions.families.get(RECORDS_FAMILY)
+        if declared_as is not None and hidden is not None:
+            for first, end in ranges_of(declared_as):
+                batch.delete_range(first, end, hidden)
+        background.writer.append(self, batch)
         background.writer.flush(self)
 
     def families(self) -> dict[str, int]:
         """Return the id of each family by its name, including the plain one."""
+        return {name: number for name, number in self._stored_families().items() if name != RECORDS_FAMILY}
+
+    def _stored_families(self) -> dict[str, int]:
+        """Like `families`, with the hidden one that has the declarations. A copy of the database needs all of these."""
         self._follow()
         return {name: number for name, number in self._versions.families.items() if name != VERSIONS_FAMILY}
+
+    # -- declarations (nokv/api/schema/procedures.py calls the private methods) ---------------------------------------
+    declare = blocking_declare
+
+    def _outside(self) -> contextlib.AbstractContextManager[None]:
+        return Outside()
+
+    def _check_can_declare(self) -> None:
+        self._check_open()
+        if self.mode != STANDALONE:
+            raise NotSupported(f"{self.path} is {self.mode}: its families belong to the cluster")
+
+    def _hidden_family(self) -> Family:
+        return self.family(RECORDS_FAMILY, create=True)
+
+    def _see_families(self) -> None:
+        """Learn what other processes have done to the families. Only a shared directory has to."""
+
+    def _see_declarations(self) -> None:
+        """Hold all later writes to the declarations that are stored now, and end the handles of earlier versions."""
+        families = self._versions.families
+        # The directory of a store, and the maintainer of a shared directory, get only writes that have been checked.
+        if RECORDS_FAMILY in families and self._claimed_mode == STANDALONE and self._log_type is Wal:
+            from nokv.engine.declarations import end_upgraded_handles, install_keepers
+
+            if self._background is None:
+                end_upgraded_handles(self)
+            else:
+                with self._access.write:  # so that no family is created or dropped meanwhile
+                    install_keepers(self, self, self._versions.families)
+
+    def _announce(self, family: Family, *, outlasts_readers: bool) -> None:
+        """See to it that no write commits any more that was made under an earlier declaration."""
+        self._see_declarations()
 
     def table_bytes(self) -> int:
         """Return the size on disk of the tables and value files."""
@@ -642,7 +735,7 @@ class DB(Core, DirectoryMapping):
         check_same_database(snapshot, self)
         directory = directory_name(directory)
         if ranges is None:
-            families = self.families()
+            families = self._stored_families()
             if snapshot is not None:  # leave out those that were created after it
                 families = {name: number for name, number in families.items() if snapshot.family(name).id == number}
             ranges = [(name, None, None) for name in families]
@@ -732,6 +825,12 @@ class DB(Core, DirectoryMapping):
         checked = check_groups(self._writable().versions, groups)  # before the flush, which changes the directory
         with self._access.alone(self):
             background = self._writable()
+            if RECORDS_FAMILY in background.versions.families and self._claimed_mode == STANDALONE:
+                from nokv.engine.declarations import check_undeclared
+
+                tables = [each.table.properties for group in checked for each in group]
+                spans = [(table["smallest"], table["largest"]) for table in tables]
+                check_undeclared(self, background.versions.families, spans)
             stage = "flush"  # for the message of an error
             try:
                 # Reads search the memtable first, so its older writes would hide the new tables.
@@ -747,6 +846,7 @@ class DB(Core, DirectoryMapping):
                     self.sequence = sequences[-1]
             except OSError as error:
                 raise self._access.failed(self, stage, error) from error
+            self._see_declarations()
         background.compactor.submit(self)
 
     def refresh(self) -> bool:
@@ -762,6 +862,7 @@ class DB(Core, DirectoryMapping):
         self._check_open()
         if self._parts.refresh(self):
             self._has_news = True
+            self._see_declarations()
         mark_dropped(self._family_handles, self._versions.families)
         if self._follow_due_ns:
             if self._claimed_mode == STANDALONE:  # After a promotion, its keys no longer show the writes.

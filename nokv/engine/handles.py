@@ -15,6 +15,7 @@ The concrete classes repeat `__hash__` and `__reduce__`, because the compiled ba
 
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
+import functools
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, cast, overload
@@ -23,7 +24,7 @@ from nokv._ext.base.scopes import check_write
 from nokv._ext.db import db as compiled
 from nokv._ext.db.transaction import increment, run
 from nokv.api.arguments import as_bytes, check_same_database, missing_key
-from nokv.api.derived import MISSING, count_rows, update_batches
+from nokv.api.derived import MISSING, Change, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import UNREAD, Pairs, Ttl
@@ -32,6 +33,8 @@ from nokv.engine.mapping_views import Items, Keys, Values
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.kinds import Kind
     from nokv.api.protocols import Watcher
     from nokv.env.ports import Buffer
 
@@ -119,6 +122,15 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         """Call `step(transaction, family)` and commit, again after each conflict."""
         raise NotImplementedError
 
+    def _modify[T](
+        self, key: bytes | None, change: Change[T], *, ttl: Ttl = None, ttl_ms: int | None = None, **options: Any
+    ) -> T:
+        """Apply a `Change` atomically."""
+        result: T = self._atomically(
+            lambda txn, family: txn._modify(key, change, ttl=ttl, ttl_ms=ttl_ms, family=family), **options
+        )
+        return result
+
     def __setitem__(self, key: bytes, value: bytes) -> None:
         # `copies` is not empty while a `dict(db)` may be running. `__getitem__` then answers from that call's scan,
         # which would not show this write.
@@ -184,6 +196,15 @@ class DirectoryMapping(StoredMapping):
     def _atomically[T](self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         db, family = self._place()
         return run(db, step, (family,), None, sync)  # no limit, because after each conflict a writer has made progress
+
+    def _for_class(self, known: Kind | None, version: int = 0) -> Family:
+        """Return a twin whose puts keep the fields that the class `known` lacks, and that ends after this `version`."""
+        db, family = self._place()
+        if family is None:
+            twin: Family = db._family_type(db, "plain", 0)
+            twin._known = known
+            return twin
+        return cast(Family, db._twin_of(family, known, version or family._version))
 
     def ttl(self, key: Buffer) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -260,6 +281,7 @@ class Family(compiled.Family, DirectoryMapping):
     """A named keyspace of a database, with the same read and write methods as the database."""
 
     __slots__ = ("__weakref__", "_db", "_home")
+    _kind = "family"
 
     def __init__(self, db: Any, name: str, number: int) -> None:
         self._db = db  # the compiled base class has stored the other arguments
@@ -294,6 +316,15 @@ class Family(compiled.Family, DirectoryMapping):
     def _place(self) -> tuple[Any, Family | None]:
         return self._db, self
 
+    def _check_version(self) -> None:
+        """Raise if the family has been dropped, or upgraded beyond the version that this handle has declared."""
+        self._db._see_families()
+        self._db._follow()
+        self._check()
+
+    def _scan_index(self, query: IndexQuery) -> Any:
+        return _declarations().scan_newest(self._db, self, query)
+
     __hash__ = object.__hash__
 
     def __reduce__(self) -> Any:
@@ -302,19 +333,31 @@ class Family(compiled.Family, DirectoryMapping):
         return methodcaller("family", self.name), (self._db,)
 
 
-def mark_dropped(handles: MutableMapping[str, Family], families: Mapping[str, int]) -> None:
+def mark_dropped(handles: MutableMapping[Any, Family], families: Mapping[str, int]) -> None:
     """Remove the handles of families that no longer exist. They raise NotFound from now on, and so do the batches and
     transactions that have used them."""
-    for name, handle in list(handles.items()):
-        if handle._dropped or families.get(name) != handle.id:
+    for key, handle in list(handles.items()):
+        if handle._dropped or families.get(handle.name) != handle.id:
             handle._dropped = True
-            handles.pop(name, None)
+            handles.pop(key, None)
+
+
+@functools.cache
+def _declarations() -> Any:
+    """Return engine/declarations.py, which only a directory with declared families has to load."""
+    from nokv.engine import declarations
+
+    return declarations
 
 
 class SnapshotFamily(compiled.SnapshotFamily, ReadMapping):
     """One family as a snapshot sees it."""
 
     __slots__ = ()
+    _kind = "snapshot"
+
+    def _scan_index(self, query: IndexQuery) -> Any:
+        return _declarations().scan_snapshot(self._snapshot, self, query)
 
     __hash__ = object.__hash__
 
@@ -327,6 +370,13 @@ class Snapshot(compiled.Snapshot, ReadMapping):
 
     __slots__ = ("_home",)
     _home: frozenset[str]
+    _kind = "snapshot"
+
+    def _part_for(self, family: Family) -> SnapshotFamily:
+        """Like `family`, but raise SchemaMismatch if the snapshot has another version than the handle has declared."""
+        if family._version:
+            _declarations().check_snapshot(self, family)
+        return self.family(family.name)
 
     def family(self, name: str | int) -> SnapshotFamily:
         """Return a view of one family at this snapshot."""

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from itertools import islice, zip_longest
 from operator import itemgetter
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.budget import refuse_inline
@@ -33,6 +33,9 @@ from nokv.engine.handles import refuse_copy
 from nokv.env.ports import Buffer
 from nokv.env.waiting import CONTENDED_KEYS_MAX
 from nokv.errors import Conflict
+
+if TYPE_CHECKING:
+    from nokv._ext.typed.entries import IndexQuery
 
 Range = tuple[bytes, bytes | None]
 """A range lower <= key < upper of stored keys, which begin with the id of their family. None means no bound."""
@@ -86,6 +89,15 @@ class Transaction(TransactionCore, TransactionMethods):
     def clear(self, *, family: FamilyLike = None) -> None:
         """Delete every key at the commit."""
         self.delete_range(prefix=b"", family=family)
+
+    def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
+        """Store a new value for a key that has been read, and keep its expiry."""
+        self.put(key, value, expires_at_ms=self._expires_at_ms(key, family), family=family)
+
+    def _scan_index(self, query: IndexQuery, *, family: FamilyLike) -> Any:
+        from nokv.engine.declarations import scan_transaction
+
+        return scan_transaction(self, self._db._own_family(family), query)
 
     def outside(self) -> AbstractContextManager[None]:
         """Return a `with` block for deliberate writes outside this transaction, which stay after a rollback."""

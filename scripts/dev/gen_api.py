@@ -255,23 +255,34 @@ def _with_options(method: Method) -> Method:
 
 
 def _typed_scan(method: Method, *, awaited: bool) -> list[str]:
-    """Return `scan` with the parameters `keys` and `values`, and an overload for each kind of item."""
+    """Return `scan` with the parameters `keys`, `values` and `fields`, and an overload for each kind of item."""
     head = _typed_types(_head(method.whole, awaited=False)).rpartition(" -> ")[0]
-    pairs, single = ("TypedScan[K, V]", "DecodedScan") if awaited else ("WrappedScan[tuple[K, V]]", "WrappedScan")
-    default, off = "Literal[True] = True", "Literal[False]"
+    scan = "DecodedScan" if awaited else "WrappedScan"
+    default, off, whole = "Literal[True] = True", "Literal[False]", "None = None"
 
-    def signature(keys: str, values: str, returns: str) -> str:
-        return head.replace("**options", f"keys: {keys}, values: {values}, **options") + f" -> {returns}:"
+    def signature(keys: str, values: str, fields: str, returns: str) -> str:
+        return (
+            head.replace("**options", f"keys: {keys}, values: {values}, fields: {fields}, **options")
+            + f" -> {returns}:"
+        )
 
-    forms = [(default, default, pairs), (default, off, f"{single}[K]"), (off, default, f"{single}[V]")]
+    forms = [
+        (default, default, whole, f"{scan}[tuple[K, V]]"),
+        (default, off, whole, f"{scan}[K]"),
+        (off, default, whole, f"{scan}[V]"),
+        (default, default, "Names", f"{scan}[tuple[K, Any]]"),
+        (off, default, "Names", f"{scan}[Any]"),
+    ]
     lines = [line for form in forms for line in ("@overload", f"{signature(*form)} ...")]
-    doc = f'"""{method.doc}\n`values=False` yields only keys, and `keys=False` only values."""'
+    doc = f'"""{method.doc}\n`values=False` yields only keys, and `keys=False` only values.\n'
+    doc += '`fields` yields one field of each record, or a tuple of several, in its place."""'
     body = [
         *doc.splitlines(),
         "passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)",
-        "return self._scan(start, end, prefix, after, passed)",
+        "return self._scan(start, end, prefix, after, fields, passed)",
     ]
-    return [*lines, signature("bool = True", "bool = True", "Any"), *(f"    {line}".rstrip() for line in body), ""]
+    whole_head = signature("bool = True", "bool = True", "Names | None = None", "Any")
+    return [*lines, whole_head, *(f"    {line}".rstrip() for line in body), ""]
 
 
 def typed_view(method: Method, *, awaited: bool = False, collects: bool = False) -> list[str]:
@@ -279,7 +290,8 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
         raise ValueError(f"write {method.name} of the typed views by hand, so that it checks its range's time zones")
     method = _with_options(method)
     passed = _arguments(method.whole, lambda name, annotation: ENCODED.get(annotation, "{}").format(name))
-    call, returns = f"self.raw.{method.name}({passed.removesuffix(', default')})", None
+    handle = "_writes" if method.name in ("put", "put_many") else "raw"
+    call, returns = f"self.{handle}.{method.name}({passed.removesuffix(', default')})", None
     if method.is_scan:
         return _typed_scan(method, awaited=awaited)
     if collects and method.is_collected:

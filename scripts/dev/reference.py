@@ -30,6 +30,9 @@ API = {
         [
             *(f"nokv:{name}" for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator")),
             "nokv:Typed",
+            "nokv:Index",
+            "nokv.api.index_views:IndexView",
+            "nokv:Summary",
             "nokv.engine.watch:Watcher",
             *(f"nokv.api.changes:{name}" for name in ("Change", "TypedWatcher", "TypedChange")),
         ],
@@ -100,6 +103,9 @@ RELATED = [
         "sync flush compact",
         "checkpoint export_sst ingest_sst",
         "check verify",
+        "typed declare",
+        "add patch index drop_index",
+        "summary columns",
         "seek seek_for_prev seek_first seek_last",
     )
 ]

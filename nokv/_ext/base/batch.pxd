@@ -53,7 +53,10 @@ cdef class FamilyRef:
     cdef readonly str name
     cdef uint8_t number
     cdef public bint _dropped           # set by the database, while no write can be appended
-    cdef int refuse(self) except -1     # raises NotFound
+    cdef public object _refusal         # returns the error to raise if an upgrade, and not a drop, has ended this handle
+    cdef public Py_ssize_t _version     # the version that the handle's program has declared, or 0
+    cdef public object _known           # the compiled type of the class with which a view writes through this handle, or None
+    cdef int refuse(self) except -1     # raises NotFound, or the error of `_refusal`
 
 cdef class WriteBatch:
     cdef uint8_t* data              # the WAL payload; its header is filled in when it is written
@@ -68,6 +71,11 @@ cdef class WriteBatch:
     cdef object find
     cdef object now_ms
     cdef dict families              # maps each `family` argument to its FamilyRef; None until there is one
+    cdef readonly dict classes      # for the ids of families, the compiled types of the classes that write to them, or None
+    cdef uint64_t[4] touched        # one bit for each family that may have an operation
+    cdef uint64_t kept_version      # the version of a store's keepers to which all operations have been held, or 0
+    cdef public bint _as_is         # no store holds the batch to its declarations
+    cdef int written_by(self, known, int family) except -1
     cdef int check_families(self) except -1
     cdef int family_id(self, object family) except -1
     cdef int add_range(self, int family, object start, object end) except -1

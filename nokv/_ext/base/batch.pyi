@@ -1,8 +1,11 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
+from nokv._ext.typed.kinds import Kind
+from nokv._ext.typed.within import TransactionFamily
 from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
+from nokv.errors import Conflict
 
 KEY_BYTES_LIMIT: int
 VALUE_BYTES_LIMIT: int
@@ -13,9 +16,15 @@ class HasId(Protocol):
     @property
     def id(self) -> int: ...
 
+class StaleBatch(Conflict): ...
+
 class FamilyRef:
     name: str
     _dropped: bool
+    _refusal: Callable[[], Exception] | None
+    _version: int
+    _known: Kind | None
+    def _check(self) -> None: ...
     @property
     def id(self) -> int: ...
 
@@ -27,6 +36,11 @@ class WriteBatch:
     _only_deletes: bool
     _handles: list[FamilyRef]
     _home: frozenset[str] | None
+    _kind: str
+    _as_is: bool
+    @property
+    def _classes(self) -> dict[int, list[Kind]]: ...
+    def family(self, name: HasId | str | int | None) -> TransactionFamily: ...
     def _check_owner(self, db: object) -> None: ...
     def __init__(
         self,

@@ -16,10 +16,11 @@ from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, 
 
 from collections.abc import Mapping
 
+from nokv._ext.typed.within import TransactionFamily
 from nokv.api.arguments import buffer_of, several, unbounded_delete
 from nokv.api.numeric import python_scalar
 from nokv.api.ttl import milliseconds
-from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
+from nokv.errors import BytesRequired, Conflict, Corruption, NotFound, UsageError
 
 KEY_BYTES_LIMIT = KEY_BYTES_MAX
 VALUE_BYTES_LIMIT = VALUE_BYTES_MAX
@@ -160,8 +161,19 @@ cdef bytes with_expiry(uint64_t expiry, bytes value):
     return stored
 
 
+class StaleBatch(Conflict):
+    """A declaration has changed while a write was waiting. The code that catches this derives the write's entries again."""
+
+
 cdef class FamilyRef:
+    def _check(self):
+        """Raise if the family has been dropped, or upgraded beyond this handle's version."""
+        if self._dropped:
+            self.refuse()
+
     cdef int refuse(self) except -1:
+        if self._refusal is not None:
+            raise self._refusal()
         raise NotFound(f"the family {self.name!r} was dropped", hint="db.family(name, create=True) makes a new one")
 
     @property
@@ -182,6 +194,8 @@ cdef class ForeignFamily(FamilyRef):
 
 cdef class WriteBatch:
     """Collects puts and deletes, which `db.write(batch)` applies in order and atomically. A batch can be written again, or cleared."""
+
+    _kind = "batch"
 
     def __cinit__(self, *args, **kwargs):
         self.capacity = 256
@@ -237,9 +251,37 @@ cdef class WriteBatch:
             if self.families is None:
                 self.families = {}
             self.families[family] = handle
+            if handle._known is not None:
+                self.written_by(handle._known, handle.number)
         if handle._dropped:
             handle.refuse()
         return handle.number
+
+    def family(self, name):
+        """Return a handle whose writes go to the family `name` in this batch. That may also be the handle of a family."""
+        return TransactionFamily(self, name)
+
+    @property
+    def _classes(self):
+        """The classes that `_written_by` has noted, by the ids of their families."""
+        return self.classes or {}
+
+    def _for_class(self, known):
+        return TransactionFamily(self, None, known)
+
+    def _written_by(self, known, family):
+        """Note that a view writes with this class, so that its puts keep the stored fields which the class lacks."""
+        self.written_by(known, self.family_id(family))
+
+    cdef int written_by(self, known, int family) except -1:
+        if self.classes is None:
+            self.classes = {}
+        cdef list classes = self.classes.get(family)
+        if classes is None:
+            self.classes[family] = [known]
+        elif known not in classes:
+            classes.append(known)
+        return 0
 
     def _check_owner(self, db):
         """Raise UsageError unless the ids in the batch mean the same families in the directory `db`.
@@ -308,6 +350,8 @@ cdef class WriteBatch:
                      value_data, value_size, &prefix)
         self.size = need
         self.count += 1
+        self.touched[family >> 6] |= 1ULL << (family & 63)
+        self.kept_version = 0
         if kind == KIND_DELETE:
             self.deletes += 1
         elif kind == KIND_RANGE_DELETE:
@@ -407,8 +451,9 @@ cdef class WriteBatch:
         self.size = BATCH_HEADER_SIZE
         self.count = self.deletes = self.range_deletes = 0
         self.clears += 1
-        self.families = None
+        self.families = self.classes = None
         self.family_max = 0
+        self.touched[0] = self.touched[1] = self.touched[2] = self.touched[3] = 0
 
     def __len__(self):
         return self.count

@@ -20,6 +20,12 @@ cdef class PendingWrites:
     cdef list fresh                 # the keys that were written since `ordered` was updated; None until its first use
     cdef Node erased_ranges
     cdef Node hidden_ranges         # the erased ranges, and those in which each stored key is in `values`
+    cdef readonly list classes      # the compiled types of the classes with which views write, or None
+    cdef readonly set reborn        # the keys that such a class has put after they were deleted, or None
+    cdef list written               # the keys of all writes in their order; None until `journal` is called
+    cdef dict index_previews
+    cpdef written_by(self, known)
+    cdef bytes over_earlier(self, bytes key, bytes value)
     cpdef object get(self, bytes key)
     cpdef write(self, bytes key, bytes value, expiry=*)
     cpdef Walk walk(self, bytes first, bytes last, bint reverse)

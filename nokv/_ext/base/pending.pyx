@@ -47,13 +47,52 @@ cdef class PendingWrites:
 
     cpdef write(self, bytes key, bytes value, expiry=None):
         """Put a value, or delete the key if `value` is None."""
+        if self.classes is not None and value is not None:
+            value = self.over_earlier(key, value)
         if self.fresh is not None:
             self.fresh.append(key)
+        if self.written is not None:
+            self.written.append(key)
         self.values[key] = value
         if expiry is not None:
             self.expiries[key] = expiry
         elif self.expiries:
             self.expiries.pop(key, None)
+
+    cpdef written_by(self, known):
+        """Note that a view writes with this class, so that the commit keeps the stored fields which the class lacks."""
+        if self.classes is None:
+            self.classes = [known]
+        elif known not in self.classes:
+            self.classes.append(known)
+
+    cdef bytes over_earlier(self, bytes key, bytes value):
+        """Return a value with the fields that the transaction has written to its key before, and that a class lacks."""
+        earlier = self.get(key)
+        if earlier is None:
+            if self.reborn is None:
+                self.reborn = set()
+            self.reborn.add(key)
+        elif earlier is not absent:
+            for known in self.classes:
+                if known.has_unknown(earlier):
+                    from nokv.api.schema.unknown import keep_unknown
+
+                    value = keep_unknown(known, value, earlier)
+        return value
+
+    def journal(self):
+        """Return the keys that have been written, in order. The list grows with each write from now on."""
+        if self.written is None:
+            self.written = list(self.values)
+        return self.written
+
+    @property
+    def previews(self):
+        """A dict in which the scans of indexes keep what they have derived from the journal (nokv/engine/own_entries.py)."""
+        if self.index_previews is None:
+            self.index_previews = {}
+        return self.index_previews
 
     def erase(self, bytes first not None, bytes last):
         """Delete first <= key < last, which is not empty. None as `last` means no upper bound."""
@@ -64,6 +103,8 @@ cdef class PendingWrites:
         erased = with_range(self.erased_ranges, first, last)
         hidden = with_range(self.hidden_ranges, first, last)
         self.ordered, self.erased_ranges, self.hidden_ranges = ordered, erased, hidden
+        if self.written is not None:
+            self.written += dropped
         for key in dropped:
             del self.values[key]
             self.expiries.pop(key, None)

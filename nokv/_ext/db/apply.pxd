@@ -17,6 +17,13 @@ cdef class WritableStore(Store):
     cdef public bint _dirty             # something has been logged since the owner was last notified
     cdef public uint64_t _room_bytes    # the memtable size at which a write asks the owner for more room
     cdef readonly uint64_t _puts, _deletes, _range_deletes, _batches, _written_bytes
+    cdef readonly list _keepers         # for each family's id its Keeper or None; None itself if no family is declared
+    cdef readonly uint8_t _hidden_id    # the id of the family that holds the declarations, if there are keepers
+    cdef uint64_t[4] declared           # one bit for each family that has a keeper
+    cdef uint64_t keepers_version       # changes with the keepers, and is different in each store
+    cdef uint64_t keepers_sequence      # the sequence at which their declarations were read
+    cdef bint admits(self, int kind, uint8_t family, bytes key, object stored, FamilyRef handle) except -1
+    cdef int write_one_kept(self, int kind, uint8_t family, bytes key, object stored, object sync, FamilyRef handle) except -1
     # `handle` is the FamilyRef of `family` if that family can be dropped. The write is refused if the family has been
     # dropped, even if that happened while the write waited for room.
     cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=*) except -1
@@ -28,3 +35,26 @@ cdef class WritableStore(Store):
     cdef int after_log(self, object sync) except -1
     cdef object follow_segment(self, LiveSegmentReader segment, MemTable mem, uint64_t end, uint64_t flushed, uint64_t last,
                                uint64_t room, str path)
+
+cdef object keeping_module()
+
+cdef inline bint is_declared(WritableStore store, uint8_t family) noexcept:
+    return store.declared[family >> 6] >> (family & 63) & 1
+
+cdef inline bint may_need_keeping(WritableStore store, uint8_t family, FamilyRef handle) except -1:
+    """Return False if a write through this handle certainly needs no keeping (keeping.pyx)."""
+    return is_declared(store, family) or (handle is not None and handle._known is not None and handle._known.is_behind)
+
+cdef inline bint must_keep(WritableStore store, WriteBatch batch) except -1:
+    """Return True if a batch may not be appended as it is, because it has not been held to the store's present declarations."""
+    if (store._keepers is None and batch.classes is None) or batch.kept_version == store.keepers_version or batch._as_is:
+        return False
+    if (batch.touched[0] & store.declared[0] or batch.touched[1] & store.declared[1] or batch.touched[2] & store.declared[2]
+            or batch.touched[3] & store.declared[3]):
+        return True
+    if batch.classes is not None:
+        for classes in batch.classes.values():
+            for known in <list>classes:
+                if known.is_behind:
+                    return True
+    return False

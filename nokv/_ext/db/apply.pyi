@@ -1,6 +1,7 @@
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store
+from nokv._ext.typed.entries import Keeper
 from nokv._ext.wal.segment import LiveSegmentReader, SegmentReader, WalCore
 from nokv.api.types import Range
 from nokv.engine.write.writer import RoomPort
@@ -20,6 +21,8 @@ class WritableStore(Store):
     _range_deletes: int
     _batches: int
     _written_bytes: int
+    def _set_keepers(self, keepers: dict[int, Keeper], hidden_id: int, sequence: int) -> None: ...
+    def _must_keep(self, batch: WriteBatch) -> bool: ...
     def write(self, batch: WriteBatch, *, sync: bool | None = None, log: bool = True) -> None: ...
     def _write_after(
         self,

@@ -28,6 +28,8 @@ A put is written straight into the log, and so is a `put_many` of plain bytes un
 While a transaction has priority (engine/claims.py), the keys of a write matter. Only `write` looks at them, so the other writes
 then go through a batch too. A write that bypasses its caller's transaction is refused (base/scopes.pyx). The callers of
 `_write_after` check that themselves.
+
+A write to a declared family is *kept* first (keeping.pyx). Whether it has been is one more condition of each loop.
 """
 
 cimport cython
@@ -88,6 +90,7 @@ from nokv._ext.wal.pagewise cimport log_record
 from nokv._ext.wal.segment cimport LARGE_PAYLOAD, RECORD_BATCH, LiveSegmentReader, SegmentReader, SegmentWriter
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
+from nokv._ext.base.batch import StaleBatch
 from nokv.errors import Closed, Corruption, NotFound, UsageError
 
 cdef extern from "Python.h":        # these skip reference counting, which would write to each key and value
@@ -109,6 +112,9 @@ cdef enum InsertResult:
 cdef enum:                          # the results of `write_payload` and `put_plain`
     WRITTEN = 0
     DISK_REFUSED = 1                # nothing has been written, and the log segment now counts as full
+
+
+cdef uint64_t last_keepers_version = 0
 
 
 cdef struct Record:                 # one operation of a batch
@@ -289,10 +295,58 @@ cdef inline bint keys_matter(WritableStore store) except -1:
     return open_scopes[0] != 0 and claims_version(store) != 0
 
 
+cdef object keeping = None
+
+
+cdef object keeping_module():
+    """Return keeping.pyx, which only a program with declared families or with several versions of a class has to load."""
+    global keeping
+    if keeping is None:
+        from nokv._ext.db import keeping as module
+        keeping = module
+    return keeping
+
+
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class WritableStore(Store):
     def __cinit__(self, *args, **kwargs):
+        global last_keepers_version
         self._ready = False
+        last_keepers_version += 1
+        self.keepers_version = last_keepers_version
+
+    # -- declared families --------------------------------------------------------------------------------------------
+    def _set_keepers(self, dict keepers not None, uint8_t hidden_id, uint64_t sequence):
+        """Hold all later writes to these keepers, by the ids of their families, unless the store has newer ones than `sequence`."""
+        global last_keepers_version
+        cdef list by_id = [keepers.get(family) for family in range(256)], replaced = self._keepers
+        cdef int number
+        if sequence < self.keepers_sequence:
+            return
+        for number in range(256):
+            if by_id[number] is None:
+                self.declared[number >> 6] &= ~(1ULL << (number & 63))
+            else:
+                self.declared[number >> 6] |= 1ULL << (number & 63)
+        last_keepers_version += 1
+        self.keepers_version, self.keepers_sequence = last_keepers_version, sequence
+        self._keepers, self._hidden_id = by_id if keepers else None, hidden_id
+
+    def _must_keep(self, WriteBatch batch not None):
+        return must_keep(self, batch)
+
+    cdef bint admits(self, int kind, uint8_t family, bytes key, object stored, FamilyRef handle) except -1:
+        """Check one write that `may_need_keeping`. Return False if it has to be a transaction. This may let other threads run."""
+        if handle is not None and handle._dropped:
+            handle.refuse()
+        if not is_declared(self, family):
+            return kind == KIND_DELETE
+        value = None if kind == KIND_DELETE else (<bytes>stored)[EXPIRY_SIZE:] if kind_expires(kind) else stored
+        return self._keepers[family].admits(key, value, None if handle is None else handle._known)
+
+    cdef int write_one_kept(self, int kind, uint8_t family, bytes key, object stored, object sync, FamilyRef handle) except -1:
+        keeping_module().write_one(self, handle, key, None if kind == KIND_DELETE else stored, kind_expires(kind), sync)
+        return 0
 
     @property
     def _durability(self):
@@ -307,6 +361,7 @@ cdef class WritableStore(Store):
         """Write one put or delete, directly into the log. `sync` is the user's argument: None means the store's default."""
         cdef bint nested = False
         cdef uint64_t need, key_size, value_size = 0, hash
+        cdef uint64_t admitted = 0          # the version of the keepers that have let this write pass
         cdef const uint8_t* value_data = NULL
         cdef uint8_t* payload
         cdef uint8_t* end
@@ -332,6 +387,11 @@ cdef class WritableStore(Store):
 
         # 2. Wait until the store takes writes and the log has room.
         while True:
+            if admitted != self.keepers_version and may_need_keeping(self, family, handle):
+                admitted = self.keepers_version
+                if not self.admits(kind, family, key, value, handle):
+                    return self.write_one_kept(kind, family, key, value, sync, handle)
+                continue
             if keys_matter(self):
                 self.check_open()
                 batch = WriteBatch()
@@ -348,8 +408,8 @@ cdef class WritableStore(Store):
                 if writer.base == NULL:
                     batch = WriteBatch()
                     batch.add(kind, family if handle is None else batch.family_id(handle), key, value)
-                    self._port.append_unmapped(self, batch, True)
-                    return self.after_log(sync)
+                    self.write(batch, sync=sync)
+                    return 0
                 if writer.has_room(need):
                     break
             mem = writer = None                 # drop the references before waiting (see the module's docstring)
@@ -447,6 +507,8 @@ cdef class WritableStore(Store):
         cdef SegmentWriter writer = self._wal.active
         self.check_open()
         batch.check_families()
+        if must_keep(self, batch):
+            raise StaleBatch("a family was declared while this write was waiting", hint="run it again")
         if after is not None and self.sequence != <uint64_t>after:
             return False
         if batch.count == 0:
@@ -475,6 +537,8 @@ cdef class WritableStore(Store):
         if sequence is not None and self.sequence != <uint64_t>sequence:
             return None
         batch.check_families()
+        if must_keep(self, batch):
+            return None
         cdef SegmentWriter writer = self._wal.active
         if writer.base == NULL or not writer.has_room(batch.size) or self.write_payload(batch, log=True) != WRITTEN:
             return None
@@ -489,7 +553,7 @@ cdef class WritableStore(Store):
         With `log=False` no WAL record is written, so the batch is durable only after a `flush`, `sync` or `close`.
         """
         cdef SegmentWriter writer
-        cdef bint logged = log, nested = False
+        cdef bint logged = log, nested = False, is_unkept = False
         cdef uint64_t admitted = 0      # the version of the claims that have let this batch pass
         cdef uint64_t rank = 0
         cdef int result
@@ -507,6 +571,9 @@ cdef class WritableStore(Store):
         batch.frozen = True             # other threads may run while this one waits, and must not change the batch
         try:
             while True:
+                is_unkept = must_keep(self, batch)
+                if is_unkept:
+                    break
                 if open_scopes[0] and claims_version(self) not in (0, admitted):
                     admitted = claims_version(self)
                     rank = self._admit(batch, rank)
@@ -518,7 +585,10 @@ cdef class WritableStore(Store):
                 if may_write(self, nested):
                     writer = self._wal.active
                     if writer.base == NULL:
-                        self._port.append_unmapped(self, batch, logged)
+                        try:
+                            self._port.append_unmapped(self, batch, logged)
+                        except StaleBatch:
+                            continue
                         break
                     if not logged:
                         _write_unlogged(self, batch)
@@ -531,7 +601,9 @@ cdef class WritableStore(Store):
                 nested = self._port.make_room(self, batch.size if logged else 0, batch._only_deletes)
         finally:
             batch.frozen = False
-        if logged:
+        if is_unkept:
+            self._write_kept(batch, sync, log)
+        elif logged:
             writer = self._wal.active
             if writer is not None and writer.end > self._wal.soft_limit:
                 self._port.prepare_segment(self)
@@ -561,7 +633,7 @@ cdef class WritableStore(Store):
             check_write(self)
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
-        while family < self._family_count and not keys_matter(self):
+        while family < self._family_count and not keys_matter(self) and not may_need_keeping(self, family, handle):
             # Measure again after each wait, because another thread may have changed the list.
             need = _plain_size(pairs)
             if need == 0 or need >= LARGE_PAYLOAD:      # the log takes a large payload in one piece

@@ -119,6 +119,8 @@ class Snapshot(_Reads):
 class SnapshotFamily(_Reads):
     name: str | int
     id: int
+    @property
+    def _snapshot(self) -> Snapshot: ...
     def __init__(self, snapshot: Snapshot, name: str | int, number: int) -> None: ...
 
 class Family(FamilyRef, _Reads, _Writes):

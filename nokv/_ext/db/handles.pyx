@@ -143,6 +143,10 @@ cdef class SnapshotFamily:
         self.name = name
         self.id = number
 
+    @property
+    def _snapshot(self):
+        return self.snapshot
+
     def get(self, key, default=None):
         self.snapshot.check()
         return self.snapshot.core.read(<uint8_t>self.id, key, self.snapshot.sequence, default, self.snapshot.now_ms)

@@ -16,7 +16,7 @@ from nokv._ext.base.budget cimport ENTRY_COST, spend
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT
 from nokv._ext.base.pending cimport Node, PendingWrites, Walk
 from nokv._ext.base.scopes cimport Scope, check_write, new_scope, open_scopes
-from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.apply cimport WritableStore, is_declared, keeping_module
 from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport Store
@@ -26,9 +26,12 @@ from functools import partial
 from operator import index, itemgetter
 
 from nokv._ext.base import pending
+from nokv._ext.base.batch import StaleBatch
 from nokv._ext.base.budget import WouldWait
 from nokv._ext.base.scopes import Held, Outside
+from nokv._ext.typed.within import TransactionFamily
 from nokv._ext.read.view import stored_expiry
+from nokv._ext.sst.residency import NotInMemory
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
 from nokv.api.derived import refuse_coroutine
@@ -42,7 +45,6 @@ cdef extern from "Python.h":
 
 cdef enum:
     LAST_FAMILY = 255               # a family's id is one byte
-    NOT_READ = -1
     WRITE_COST = 4                  # an inline commit spends this many times the size of its writes
     DIGITS_MAX = 18                 # the sum of two numbers of this length fits into 64 bits
 
@@ -60,12 +62,7 @@ cdef object LOWER_BOUND = itemgetter(0)
 cdef class UsedFamily(PendingWrites):
     """A family that a transaction has used, with the writes to it."""
 
-    cdef readonly uint8_t number
-    cdef readonly FamilyRef handle  # None unless the family can be dropped
-    cdef int in_snapshot            # the id under which the snapshot has it, or NOT_READ
-    cdef UsedFamily following
-
-    cdef inline bint has_writes(self) except -1:
+    cdef bint has_writes(self) except -1:
         return len(self.values) != 0 or self.erased_ranges is not None
 
 
@@ -82,16 +79,7 @@ cdef class Scanned:
 cdef class TransactionCore:
     """The compiled base class of `Transaction`."""
 
-    cdef readonly WritableStore _db
-    cdef readonly object _sync
-    cdef readonly Snapshot _snapshot
-    cdef object read_at             # the snapshot's sequence
-    cdef readonly set _keys         # the family || user key of each get from the snapshot
-    cdef list scans                 # of Scanned; None until there is one
-    cdef UsedFamily used            # the first of a linked list, in the order of their first use
-    cdef dict named                 # the handle of each family that the caller has given by a name or an id, or None
-    cdef Scope block                # the scope of the `with` block, or None
-    cdef bint open
+    _kind = "transaction"
 
     def __init__(self, WritableStore db not None, sync):
         self.begin(db, sync)
@@ -153,7 +141,26 @@ cdef class TransactionCore:
                 used.handle = handle
             elif used.handle._dropped:      # it had the id before
                 used.handle.refuse()
+            elif handle._version:           # the commit must fail after an upgrade too
+                used.handle = handle
+        if handle is not None and handle._known is not None:
+            used.written_by(handle._known)
         return used
+
+    def family(self, name):
+        """Return a handle that reads and writes the family `name` in this transaction. That may also be the handle of a family."""
+        return TransactionFamily(self, name)
+
+    def _for_class(self, known):
+        return TransactionFamily(self, None, known)
+
+    def _written_by(self, known, family):
+        """Note that a view writes with this class, so that its puts keep the stored fields which the class lacks."""
+        self.use(family).written_by(known)
+
+    def _write_as_is(self):
+        """Exempt the writes from the declarations. The transaction of an upgrade needs this."""
+        self.as_is = True
 
     @cython.final
     cdef FamilyRef find(self, family):
@@ -234,6 +241,11 @@ cdef class TransactionCore:
         if not self._snapshot.core._expiring:
             return None
         return stored_expiry(self._snapshot.core, stored_key(self.id_to_read(used), key), self.read_at)
+
+    def _stored_expiries(self, list keys not None, family):
+        """Like `_expires_at_ms`, for several keys."""
+        cdef UsedFamily used = self.use(family)
+        return [self.expiry(used, key) for key in keys]
 
     def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True, family=None):
         """Iterate over pairs in key order, including this transaction's writes so far.
@@ -331,14 +343,18 @@ cdef class TransactionCore:
         cdef bint ends = True
         self.check()
         try:
-            batch = self.batch()
-            if batch is None:
-                return True
-            written = self.write_at_once(batch)
-            if written is False and nokv_monotonic_ns() < quiet_until_ns:
-                return False
-            if written is not True:
-                self._commit_checked(batch)
+            if not self.must_keep():
+                batch = self.batch()
+                written = True if batch is None else self.write_at_once(batch)
+                if written is False and nokv_monotonic_ns() < quiet_until_ns:
+                    return False
+                try:
+                    if written is not True:
+                        self._commit_checked(batch)
+                    return True
+                except StaleBatch:          # one of its families has just been declared
+                    pass
+            keeping_module().commit(self)
             return True
         except Held:                        # the caller waits, and commits again
             ends = False
@@ -346,6 +362,20 @@ cdef class TransactionCore:
         finally:
             if ends:
                 self.end()
+
+    @cython.final
+    cdef bint must_keep(self) except -1:
+        """Return True if keeping.pyx has to commit, because of a declaration or of a class that lacks stored fields."""
+        cdef UsedFamily used = None if self.as_is else self.used
+        while used is not None:
+            if (is_declared(self._db, used.number) or used.classes is not None) and used.has_writes():
+                if is_declared(self._db, used.number):
+                    return True
+                for known in used.classes:
+                    if known.is_behind:
+                        return True
+            used = used.following
+        return False
 
     def _has_writes(self):
         cdef UsedFamily used = self.used
@@ -366,10 +396,11 @@ cdef class TransactionCore:
                 spend(WRITE_COST * (ENTRY_COST + len(key) + (0 if value is None else len(value))))
             used = used.following
         try:
-            batch = self.batch()
-            if batch is not None and self.write_at_once(batch) is not True:
+            if self.must_keep():
+                keeping_module().commit(self)
+            elif (batch := self.batch()) is not None and self.write_at_once(batch) is not True:
                 raise WouldWait
-        except WouldWait:
+        except (WouldWait, NotInMemory):
             raise
         except BaseException:
             self.end()
@@ -385,6 +416,7 @@ cdef class TransactionCore:
             if used.has_writes():
                 if batch is None:
                     batch = WriteBatch.__new__(WriteBatch)
+                    batch._as_is = self.as_is
                 add_writes(batch, used)
             used = used.following
         return batch
@@ -642,7 +674,7 @@ cdef int add_writes(WriteBatch batch, UsedFamily used) except -1:
     return 0
 
 
-cdef inline int add_write(WriteBatch batch, int family, bytes key, bytes value, expires_at_ms) except -1:
+cdef int add_write(WriteBatch batch, int family, bytes key, bytes value, expires_at_ms) except -1:
     if expires_at_ms is not None:
         return batch.add(KIND_EXPIRING_PUT, family, key, with_expiry(expires_at_ms, value))
     return batch.add(KIND_DELETE if value is None else KIND_PUT, family, key, value)

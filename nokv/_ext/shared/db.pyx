@@ -20,6 +20,7 @@ from libc.string cimport memcpy
 
 from nokv._ext.base.batch cimport (
     BATCH_HEADER_SIZE,
+    FIRST_FREE_FAMILY,
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
     FamilyRef,
@@ -34,6 +35,7 @@ from nokv._ext.base.budget cimport ENTRY_COST, is_inline, refuse_inline, spend
 from nokv._ext.shared.controlpage cimport ControlPage, Words, load, store
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32, put_fixed64, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
+from nokv._ext.db.apply cimport is_declared, may_need_keeping, must_keep
 from nokv._ext.db.db cimport Core
 from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.base.scopes cimport check_write, open_scopes
@@ -49,6 +51,7 @@ from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
 from functools import partial
 
+from nokv._ext.base.batch import StaleBatch
 from nokv._ext.read.iterator import changed
 from nokv.api.arguments import range_after
 from nokv.errors import Corruption, NotFound, UsageError
@@ -609,15 +612,24 @@ cdef class SharedCore(Core):
         cdef bint written = False
         cdef WriteBatch batch
         cdef bint keys_matter = False
+        cdef uint64_t admitted = 0      # the version of the keepers that have let this write pass
         if open_scopes[0]:
             check_write(self)
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         while not written and not keys_matter:      # after the disk has refused a record, `lock_room` finds the segment full
-            if handle is None:
+            if may_need_keeping(self, family, handle):
+                self._see_families()
+                admitted = self.keepers_version
+                if may_need_keeping(self, family, handle) and not self.admits(kind, family, name, stored, handle):
+                    return self.write_one_kept(kind, family, name, stored, sync, handle)
+            if handle is None or family < FIRST_FREE_FAMILY:
                 self.lock_room(size, deletes=kind == KIND_DELETE, batch=None)
             else:
                 self.lock_room_in(size, deletes=kind == KIND_DELETE, handle=handle, batch=None)
+            if admitted != self.keepers_version and is_declared(self, family):
+                self._page.release()
+                continue
             keys_matter = self.must_be_admitted(0)
             if not keys_matter:
                 log_record(self.reserve(size, count=1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
@@ -627,8 +639,7 @@ cdef class SharedCore(Core):
         if keys_matter:         # only the keys of a batch are compared with claims
             batch = WriteBatch()
             batch.add(kind, family if handle is None else batch.family_id(handle), name, None if kind == KIND_DELETE else stored)
-            self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
-            return 0
+            return self.write_blindly(batch, sync)
         self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
             self._deletes += 1
@@ -641,7 +652,12 @@ cdef class SharedCore(Core):
         self.check_open()
         check_write(self)
         batch.put_many(pairs, family if handle is None else handle)
-        self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
+        return self.write_blindly(batch, sync)
+
+    @cython.final
+    cdef int write_blindly(self, WriteBatch batch, object sync) except -1:
+        if self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync) is None:
+            self._write_kept(batch, sync, True)
         return 0
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
@@ -651,7 +667,7 @@ cdef class SharedCore(Core):
             check_write(self)
         if batch.families is not None:
             batch._check_owner(self)
-        self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
+        self.write_blindly(batch, sync)
 
     def _write_after(self, WriteBatch batch not None, sequence, set keys, list ranges, sync):
         """Commit a transaction that has read `keys` and `ranges` at `sequence`, which is None if it has read nothing.
@@ -695,7 +711,9 @@ cdef class SharedCore(Core):
 
     @cython.final
     cdef object write_batch_at(self, WriteBatch batch, object sequence, set keys, list ranges, object sync):
-        """Write a batch and return True. With a `sequence`, return the result of `is_untouched` instead unless that is True."""
+        """Write a batch and return True. With a `sequence`, return the result of `is_untouched` instead unless that is True.
+
+        Return None, and write nothing, if the batch has to be kept first."""
         cdef uint64_t read_sequence = 0 if sequence is None else sequence
         cdef uint64_t admitted = 0      # the version of the claims that have let this batch pass
         cdef uint64_t rank = 0
@@ -707,11 +725,14 @@ cdef class SharedCore(Core):
         batch.frozen = True
         try:
             while not written:
-                if batch.families is None:
+                if batch.families is None and batch.family_max < FIRST_FREE_FAMILY:
                     self.lock_room(batch.size, deletes=False, batch=batch)
                 else:
                     self.lock_room_in(batch.size, deletes=False, handle=None, batch=batch)
                 page = self._page
+                if must_keep(self, batch):
+                    page.release()
+                    return None
                 if self.must_be_admitted(admitted):
                     admitted = page.words.claims
                     page.release()
@@ -739,6 +760,8 @@ cdef class SharedCore(Core):
                 return False
             check()
             self.check_batch(batch)
+            if must_keep(self, batch):
+                raise StaleBatch("a family was declared while this write was waiting", hint="run it again")
             if batch.count:
                 if not self.fits(batch.size):   # `check` may have let other threads run and replace the writer
                     return False
@@ -755,7 +778,7 @@ cdef class SharedCore(Core):
             self._see_families()
             if batch.family_max >= self._family_count:
                 raise NotFound(f"family {batch.family_max} does not exist in this database")
-        if batch.families is not None:
+        if batch.families is not None or batch.family_max >= FIRST_FREE_FAMILY:
             self._see_families()
             batch.check_families()
         if batch.frozen:

@@ -5,6 +5,9 @@ from types import GenericAlias
 
 from nokv.errors import UsageError
 
+cdef enum:
+    PAGE_ITEMS = 256
+
 
 cdef class WrappedScan:
     """An iterator with `fetch`, `close` and `with`. After an error it also raises at its end.
@@ -63,6 +66,11 @@ cdef class WrappedScan:
                 raise
             taken.append(item)
         return decoded
+
+    def _next_chunk(self):
+        """Return the next items as a list, and whether the scan has ended."""
+        cdef list items = self.fetch(PAGE_ITEMS)
+        return items, len(items) < PAGE_ITEMS
 
     def close(self):
         """Release what the scan holds. This also happens at its end, and when it is garbage."""

@@ -78,6 +78,8 @@ class Query:
     """The record of a transaction, to which the pairs are added as they are consumed."""
     lookup: Callable[[], Awaitable[Keyspace]] | None = None
     """Finds the family, in place of the catalog at the scan's timestamp."""
+    confirm: Callable[[], Awaitable[None]] | None = None
+    """Raises if the family has been upgraded. It is awaited once it is certain which state the scan reads."""
 
     def first_rows(self, backend: Backend, space: Keyspace) -> int | None:
         """Return the limit of the first request, or None if it asks for all rows."""
@@ -219,6 +221,8 @@ class Pages:
             return
 
         start = await source.result()
+        if self._query.confirm is not None:
+            await self._query.confirm()
         if isinstance(start, _Page):
             self._source, self._page = None, start
             return

@@ -2,11 +2,17 @@
 
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
+from nokv.api.async_scans import PagedScan
 from nokv.client.backend import Pair
 from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages
+
+if TYPE_CHECKING:
+    from nokv.client.txn.index_pages import IndexPages
+
+PAGE_ITEMS = 1024
 
 
 def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any]:
@@ -17,10 +23,10 @@ def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any
     return (pair if pair is PAUSE else part(pair) for pair in pairs)
 
 
-class AsyncClusterScan:
-    """The result of `scan`. Use it with `async for`, from one task at a time."""
+class AsyncClusterScan(PagedScan[Any]):
+    """The result of `scan`. Use it with `async for`, from one task at a time, or await it for a list."""
 
-    def __init__(self, pages: Pages | OverlaidPages, items: Iterator[Any]) -> None:
+    def __init__(self, pages: Pages | OverlaidPages | IndexPages, items: Iterator[Any]) -> None:
         self.pages = pages
         self.items = items
 
@@ -50,6 +56,9 @@ class AsyncClusterScan:
                 self.items = _chained(fetched, self.items)  # so that the next call returns them
                 raise
         return fetched
+
+    async def _next_page(self) -> list[Any]:
+        return await self.fetch(PAGE_ITEMS)
 
     async def close(self) -> None:
         """Release the scan. This also happens at its end and when it is garbage collected."""

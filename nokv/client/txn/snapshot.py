@@ -6,7 +6,7 @@ A *raw* key is one with the prefix of its family, as the stores have it.
 
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import partial
-from typing import Any, Self, overload
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv.api.arguments import as_bytes, range_after, scan_range
 from nokv.api.typed_method import async_typed
@@ -19,7 +19,11 @@ from nokv.client.txn.iterator import AsyncClusterIterator
 from nokv.client.txn.pages import Pages, Query, Sizing, sizing_for
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterScan, selected
+from nokv.cluster.keyspace import Keyspace
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
+
+if TYPE_CHECKING:
+    from nokv._ext.typed.entries import IndexQuery
 
 READ_AT_ONCE = 32_768
 """A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
@@ -29,6 +33,10 @@ class AsyncReads:
     """Reads one family, at `snapshot` or else at the time of each call.
 
     `timeout_s` of a method replaces the client's timeout. `read="follower"` lets a follower answer."""
+
+    _kind = "snapshot"
+    _version = 0
+    """The version that the handle's program has declared. Unless it is 0, each read ends with `_confirm`."""
 
     def __init__(self, backend: Backend, follower: bool, space: Family, snapshot: AsyncClusterSnapshot | None) -> None:
         self.backend = backend
@@ -45,6 +53,33 @@ class AsyncReads:
         """Return the read point of the snapshot, if there is one. Raise Closed."""
         self.backend.deadlines.check_open()
         return None if self._snapshot is None else self._snapshot._fixed_point()
+
+    async def _confirm(self, timeout_s: Timeout = None) -> None:
+        """Raise SchemaMismatch unless what has been read so far has the version that this handle has declared."""
+        from nokv.client.declarations import Declarations
+
+        declarations, space = Declarations.of(self.backend), cast(Keyspace, self._space)
+        deadline, point = self.backend.deadlines.deadline(timeout_s), self._fixed_point()
+        if point is None:
+            await declarations.confirm(space, self._version, deadline)
+        elif self._version:
+            await declarations.confirm_at(space, self._version, (await point.hold()).timestamp, deadline)
+            self._version = 0  # A snapshot does not change.
+
+    def _scan_index(
+        self, query: IndexQuery, *, timeout_s: Timeout = None, read: ReadFrom | None = None
+    ) -> AsyncClusterScan:
+        from nokv.client.txn.index_pages import IndexPages, IndexRead
+
+        point = self._fixed_point() or ReadPoint(self.backend, timeout_s).start()
+        follower = from_follower(read, self.reads_from_follower)
+        pages = IndexPages(
+            self.backend, IndexRead(cast(Keyspace, self._space), self._version, query, timeout_s, follower), point
+        )
+        return AsyncClusterScan(pages, pages.rows())
+
+    def _checked_scan[T](self, begin: Callable[[Any], T]) -> T:
+        return begin(self)
 
     @overload
     async def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
@@ -70,12 +105,14 @@ class AsyncReads:
         space = self._space = await resolve(self.backend, self._space, deadline, read_ts)  # a name is looked up once
         raw = space.wrap_keys(wanted)
         if len(raw) <= READ_AT_ONCE:
-            return await self.backend.read_keys(raw, read_ts, deadline, follower)
-
-        # Read many keys in slices. Only a timeout that the caller has given bounds all of them together.
-        await self.backend.deadlines.on_loop()
-        read_all = partial(self._read_slices, raw, point, None if timeout_s is None else deadline, follower)
-        return await self._unambiguous(read_all, timeout_s)
+            values = await self.backend.read_keys(raw, read_ts, deadline, follower)
+        else:  # Read many keys in slices. Only a timeout that the caller has given bounds all of them together.
+            await self.backend.deadlines.on_loop()
+            read_all = partial(self._read_slices, raw, point, None if timeout_s is None else deadline, follower)
+            values = await self._unambiguous(read_all, timeout_s)
+        if self._version:
+            await self._confirm(timeout_s)
+        return values
 
     async def _read_slices(
         self, keys: list[bytes], point: ReadPoint | None, deadline: float | None, follower: bool
@@ -119,7 +156,10 @@ class AsyncReads:
         follower = from_follower(read, self.reads_from_follower)
         # `Pages` sets the bounds.
         options = Scan(low=b"", high=b"", reverse=bool(reverse), limit=limit, values=bool(values), follower=follower)
-        pages = Pages(self.backend, Query(self._space, wanted, options, timeout_s, sizing_for(limit)), point)
+        confirm = self._confirm if self._version else None
+        pages = Pages(
+            self.backend, Query(self._space, wanted, options, timeout_s, sizing_for(limit), confirm=confirm), point
+        )
         return AsyncClusterScan(pages, selected(pages.pairs(), keys=keys, values=values))
 
     async def count(
@@ -193,6 +233,16 @@ class AsyncClusterSnapshot(AsyncReads):
         """Return a view of one family at this snapshot. Its first read raises NotFound if there is no such family."""
         self._fixed_point()  # raises Closed
         return AsyncReads(self.backend, self.reads_from_follower, family_of(self.backend, name), self)
+
+    def _part_for(self, family: AsyncReads) -> AsyncReads:
+        """Like `family`. Its reads raise SchemaMismatch if the snapshot has another version than the handle has
+        declared."""
+        space = cast(Keyspace, family._space)
+        if not family._version:
+            return self.family(space.name)
+        part = AsyncReads(self.backend, self.reads_from_follower, space, self)
+        part._version = family._version
+        return part
 
     async def open(self) -> Self:
         """Wait for the timestamp. `await` and `async with` do this."""

@@ -13,15 +13,16 @@ needs only a *commit id*: a recent timestamp that no other transaction has, and 
 its own thread.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Self, overload
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.pending import ABSENT, PendingWrites
 from nokv._ext.base.scopes import Outside, Scope, check_write
 from nokv._ext.cluster.command import WRITE_KEY_MAX
+from nokv._ext.typed.within import TransactionFamily
 from nokv.api.arguments import (
     as_bytes,
     check_isolation,
@@ -37,7 +38,7 @@ from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl
 from nokv.client.arguments import SMALL_KEYS_MAX, check_step_sizes, is_small
-from nokv.client.backend import Backend, Commit, Pair, Restarts, Scan, conflict_on, is_too_old
+from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Restarts, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
@@ -49,6 +50,12 @@ from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
+
+if TYPE_CHECKING:
+    from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.kinds import Kind
+    from nokv.api.zones import ZoneCheck
+    from nokv.client.txn.keeping import Written
 
 RESTARTS_MAX = 2
 """Maximum number of restarts of a commit after conflicts that do not show the transaction's reads to be outdated."""
@@ -75,6 +82,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     """The raw keys that the transaction would have written, once its commit has raised Conflict."""
     commit_ts: int = 0
     """The timestamp of the commit. It stays 0 if nothing was written, or if the servers have no such timestamps."""
+    _kind = "transaction"
+    _versions: Mapping[str, int] = {}  # those that the handles of its families have declared; it is replaced as a whole
+    _as_is = False  # the writes are not held to the declarations, because they carry one out
+    _assumes_lasting = False  # a value was replaced without an expiry, because its family was not known to have any
     _block: Scope | None = None  # the scope of `with` or `async with`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
@@ -206,10 +217,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     paced.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
+            if space.name in self._versions:
+                await self._confirm(space)
             if pending is None:
                 return values
             by_key.update(zip(missing, values, strict=True))
         return [by_key[key] for key in wanted]
+
+    async def _confirm(self, space: Keyspace) -> None:
+        """Raise SchemaMismatch if a family has been upgraded beyond the version that its handle has declared."""
+        from nokv.client.declarations import Declarations
+
+        await Declarations.of(self.backend).confirm(space, self._versions[space.name], self._deadline())
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if `key` has a value."""
@@ -220,7 +239,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if await self.get(key, family=family) is None:
             raise missing_key(key)
         point = self._check()
-        expiry = await self._expiry_of(as_bytes(key), family)
+        expiry = await self._read_expiry(as_bytes(key), family)
         if expiry is None:
             return None
         if isinstance(expiry, ExpiresAt):
@@ -228,6 +247,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return max(expiry.age_ms - self._age_ms(point), 1)
 
     async def _expiry_of(self, key: bytes, family: FamilyLike) -> Expiry | None:
+        """Return the expiry that a key keeps when its value is replaced."""
+        declarations = self.backend.declarations
+        if declarations is not None and declarations.never_expires(await self.keyspace(family)):
+            self._assumes_lasting = True  # If that is out of date, the commit is refused.
+            return None
+        return await self._read_expiry(key, family)
+
+    async def _read_expiry(self, key: bytes, family: FamilyLike) -> Expiry | None:
         """Return the expiry of a key that has been read or written."""
         point, space = self._check(), await self.keyspace(family)
         await point.hold()
@@ -281,7 +308,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         options = Scan(low=b"", high=b"", reverse=reverse, limit=limit if own is None else None, values=bool(values))
         space = self._spaces[name]
         lookup = partial(self.keyspace, space)
-        query = Query(space, wanted, options, self._timeout_s, sizing_for(limit), self._reads, lookup)
+        confirm = partial(self._confirm, cast(Keyspace, space)) if name in self._versions else None
+        query = Query(space, wanted, options, self._timeout_s, sizing_for(limit), self._reads, lookup, confirm)
         pages = Pages(self.backend, query, point) if own is None else OverlaidPages(self.backend, query, point, own)
         pairs = iter(()) if limit == 0 or is_empty(*wanted) else self._walk(pages.pairs(), limit)
         return AsyncClusterScan(pages, selected(pairs, keys=keys, values=values))
@@ -299,6 +327,54 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 return
 
     typed = async_transaction_typed
+
+    def family(self, name: FamilyLike) -> TransactionFamily:
+        """Return a handle that reads and writes the family `name` in this transaction."""
+        return TransactionFamily(self, name)
+
+    # -- for typed views (nokv/api/view.py) and declarations ----------------------------------------------------------
+    def _for_class(self, known: Kind) -> TransactionFamily:
+        return TransactionFamily(self, None, known)
+
+    def _written_by(self, known: Kind, family: FamilyLike) -> None:
+        self._check()
+        self._pending(self._name(family), operations=0).written_by(known)
+
+    def _write_as_is(self) -> None:
+        self._as_is = True
+
+    _stored_expiries = stored_expiries
+
+    def _scan_index(self, query: IndexQuery, *, family: FamilyLike) -> AsyncClusterScan:
+        from nokv.client.txn.index_pages import IndexPages, IndexRead
+        from nokv.engine.own_entries import OwnEntries
+
+        point, name = self._check(), self._name(family)
+        pending = self._writes.get(name)
+        own = None
+        if pending is not None and (pending.values or pending.erased):
+            own = [OwnEntries(pending, query), OwnEntries(pending, query)].pop
+        self._has_read = True
+        space, version = cast(Keyspace, self._spaces[name]), self._versions.get(name, 0)
+        pages = IndexPages(
+            self.backend, IndexRead(space, version, query, self._timeout_s, False, self._reads, own), point
+        )
+        return AsyncClusterScan(pages, self._walk(pages.rows(), None))
+
+    def _checked_scan[T](self, begin: Callable[[Any], T]) -> T:
+        return begin(self)
+
+    def _check_zones(
+        self, begin: Callable[[Any], ZoneCheck | None], _writer: object, family: FamilyLike = None
+    ) -> Done:
+        return self._commit_after(begin(self.family(family)))
+
+    def _commit_after(self, check: ZoneCheck | None) -> Done:
+        """Make the commit depend on a check, which runs earlier if the result is awaited."""
+        if check is None:
+            return DONE
+        self._check_at_commit(check.run_async)
+        return _Checked(check)
 
     def snapshot_ms(self) -> int:
         """Return the Unix time of the snapshot, by the coordinator's clock. On etcd it is this machine's clock."""
@@ -443,7 +519,15 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if isinstance(known, Keyspace) and known.id != space.id:
             raise NotFound(f"the family {space.name!r} was dropped")
         self._spaces[space.name] = space
+        if space is not family:  # A handle may be the twin of a typed view.
+            self._note_twin(space.name, getattr(family, "_known", None), getattr(family, "_version", 0))
         return space.name
+
+    def _note_twin(self, name: str, known: Kind | None, version: int) -> None:
+        if known is not None:
+            self._pending(name, operations=0).written_by(known)
+        if version and version != self._versions.get(name):  # Of two versions, the older one has to be refused.
+            self._versions = {**self._versions, name: min(version, self._versions.get(name, version))}
 
     def knows(self, family: str | int) -> bool:
         """Return True if this name or id needs no lookup."""
@@ -457,7 +541,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if not isinstance(space, Keyspace):
             known = self._spaces.get(space, space) if isinstance(space, str) else space
             space = await resolve(self.backend, known, self._deadline())
-        self._name(space)
+            family = space
+        self._name(family)
         return space
 
     # -- commit and rollback ------------------------------------------------------------------------------------------
@@ -473,13 +558,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         # 1. Look up the families. A transaction without writes is done, because all its reads were of one instant.
         spaces = {}
-        has_writes = False
+        written: Written = []
         for name, own in pending.items():
             space = self._spaces[name]
             spaces[name] = space if isinstance(space, Keyspace) else await resolve(self.backend, space, deadline)
             if own.values or own.erased:
-                has_writes = True
-        if not has_writes:
+                written.append((spaces[name], own))
+        if not written:
             return
         check_write(self.backend)
 
@@ -506,7 +591,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         try:
             if self.gives_way_on and has_read:
                 self._give_way(writes, reads)
-            committing = self._commit_with_restarts(commit, reads, deadline)
+            committing = self._commit_with_restarts(commit, written, reads, deadline)
             await (committing if pacing is None else pacing.commit(writes, committing))
         except Overloaded, Indeterminate:
             self.backend.pace_transactions(writes)
@@ -533,7 +618,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 return self._commit_id
         return await self.backend.commit_id(deadline)
 
-    async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
+    async def _commit_with_restarts(
+        self, commit: Commit, written: Written, reads: ReadSet | None, deadline: float
+    ) -> None:
         """Commit, and retry with a later start timestamp after a conflict that an embedded database would not report.
 
         That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old. A commit
@@ -545,12 +632,23 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             commit = await self._begun_now(commit, deadline)
 
         conflicts = restarts = 0
+        sent = commit
         try:
             while True:
                 try:
-                    if commit.writes or commit.cleared:
-                        self.commit_ts = await backend.commit(commit, deadline)
+                    sent = (
+                        await self._kept(commit, written, deadline, not conflicts)
+                        if self._must_keep(written)
+                        else commit
+                    )
+                    if sent.writes or sent.cleared:
+                        self.commit_ts = await backend.commit(sent, deadline)
                     return
+                except NotFound:
+                    if not await self._explains_refusal(written, deadline):
+                        raise
+                    if self._assumes_lasting or (commit.has_read and reads is None):
+                        raise Conflict("a declaration has changed meanwhile", hint=RUN_AGAIN) from None
                 except Conflict as error:
                     # If the key in conflict was not read, the program would have made the same writes later.
                     is_waiting = isinstance(error.__cause__, Claimed)
@@ -565,16 +663,39 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                         self.lost_on = error.first
                         unwrap_conflict(backend, error)
                         raise
-                    if backend.renews_timeout(commit.writes, conflicts):
+                    if backend.renews_timeout(sent.writes, conflicts):
                         deadline = self._deadline()
                     pauses = pauses or Restarts(backend)
-                    await pauses.pause(error, commit.writes, commit.cleared, deadline)
+                    await pauses.pause(error, sent.writes, sent.cleared, deadline)
                 commit = await self._begun_now(commit, deadline)
                 if commit.values is None:  # the writes no longer detect what has changed since the snapshot
                     commit = commit._replace(reads=reads)
         finally:
             if pauses is not None:
                 pauses.close()
+
+    def _must_keep(self, written: Written) -> bool:
+        """Return True if a family is declared, or is written by a class that lacks stored fields."""
+        declarations = self.backend.declarations
+        for space, own in written:
+            if declarations is not None and declarations.governs(space):
+                return True
+            if own.classes is not None and any(known.is_behind for known in own.classes):
+                return True
+        return False
+
+    async def _kept(self, commit: Commit, written: Written, deadline: float, may_assume: bool) -> Commit:
+        from nokv.client.declarations import Declarations
+        from nokv.client.txn.keeping import kept
+
+        if self._as_is:
+            return commit._replace(declared_ts=Declarations.of(self.backend).known.timestamp)
+        return await kept(self.backend, commit, written, self._versions, deadline, may_assume=may_assume)
+
+    async def _explains_refusal(self, written: Written, deadline: float) -> bool:
+        from nokv.client.declarations import Declarations
+
+        return await Declarations.of(self.backend).explains_refusal([space for space, _ in written], deadline)
 
     async def _begun_now(self, commit: Commit, deadline: float) -> Commit:
         """Return the same commit with a new start timestamp."""
@@ -647,6 +768,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 class AsyncClusterBatch(AsyncClusterTransaction):
     """The result of `write_batch`: a transaction with the `clear` and `len` of a `WriteBatch`."""
 
+    _kind = "batch"
     _operations = 0
 
     def _pending(self, name: str, operations: int) -> PendingWrites[Expiry]:
@@ -668,6 +790,16 @@ class AsyncClusterBatch(AsyncClusterTransaction):
 
     async def __aenter__(self) -> Self:
         return self  # the snapshot can wait for the commit
+
+
+class _Checked(Done):
+    """The result of a call whose check runs at the commit, or earlier if the result is awaited."""
+
+    def __init__(self, check: ZoneCheck) -> None:
+        self._check = check
+
+    def __await__(self) -> Generator[Any]:
+        return self._check.run_async().__await__()
 
 
 def _raw_writes(

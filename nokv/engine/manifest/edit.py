@@ -10,10 +10,14 @@ from typing import Any, NamedTuple
 
 from nokv._ext.base.fields import FieldReader
 from nokv._ext.base.varint import varint
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.errors import Corruption, NotSupported
 
 EDIT_VERSION = 1  # every release reads this version
 DROPS_VERSION = 2  # the version of an edit that drops a family
+RECORDS_VERSION = (
+    3  # that of an edit which names the family of declarations, so that no earlier release writes past them
+)
 END = 0xA5  # never zero: tells a record that ends in zeros from one whose end was not written
 FAMILIES_MAX = 255
 LEVELS_MAX = 16
@@ -106,7 +110,8 @@ def counted(data: bytes) -> bytes:
 
 
 def encode_edit(edit: VersionEdit) -> bytes:
-    out = bytearray([DROPS_VERSION if edit.families_dropped else EDIT_VERSION])
+    version = DROPS_VERSION if edit.families_dropped else EDIT_VERSION
+    out = bytearray([RECORDS_VERSION if RECORDS_FAMILY in edit.families else version])
     for tag, number in (
         (LOG_NUMBER, edit.log_number),
         (NEXT_FILE_NUMBER, edit.next_file_number),
@@ -143,9 +148,9 @@ def decode_edit(payload: bytes, *, path: str = "", offset: int = 0) -> VersionEd
     version."""
     if len(payload) < 2 or payload[-1] != END:
         raise Corruption("a version edit does not end as it should", path=path, offset=offset)
-    if payload[0] not in (EDIT_VERSION, DROPS_VERSION):
+    if payload[0] not in (EDIT_VERSION, DROPS_VERSION, RECORDS_VERSION):
         raise NotSupported(
-            f"{path}: manifest edit version {payload[0]}, this program reads up to {DROPS_VERSION}",
+            f"{path}: manifest edit version {payload[0]}, this program reads up to {RECORDS_VERSION}",
             hint="open the directory with the release that wrote it, or a newer one",
         )
     fields = FieldReader(payload, path, offset, 1, len(payload) - 1)
@@ -173,7 +178,7 @@ def decode_edit(payload: bytes, *, path: str = "", offset: int = 0) -> VersionEd
         elif tag == DEAD_VALUES:
             number = field.varint()
             edit.values_dead[number] = field.varint()
-        elif tag == DROP_FAMILY and payload[0] == DROPS_VERSION:
+        elif tag == DROP_FAMILY and payload[0] >= DROPS_VERSION:
             edit.families_dropped.append(field.varint())
         elif tag == FAMILY:
             family = field.varint()

@@ -41,8 +41,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import nokv
-from nokv._ext.base.batch import WriteBatch
-from nokv._ext.base.scopes import check_write
+from nokv._ext.base.batch import StaleBatch, WriteBatch
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.version import Version
@@ -50,6 +49,7 @@ from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
 from nokv._ext.wal.segment import TYPE_SYNCED, LiveSegmentReader, SegmentWriter
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.access import Access
 from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
 from nokv.engine.db import DB
@@ -259,15 +259,35 @@ class SharedDB(SharedCore, DB):
             return tail
 
     def _read_families(self) -> None:
-        """Reload the families. The compiled code calls this after any process has created or dropped one."""
+        """Reload the families and their declarations. The compiled code calls this after any process has changed
+        one."""
         _, page = self._membership()
-        with self._mutex, typed_os_errors(self.path, "read"):
-            self._check_open()
-            names = page[Word.NAMES]  # first, so that a change during the read causes another one
-            self._families = families = self._tails.manifest.read().families
-            self._family_count = max(self._family_count, *(number + 1 for number in families.values()))
-            mark_dropped(self._family_handles, families)
-            self._names = names
+        tail, caught_up_after = None, None
+        while True:
+            with self._mutex, typed_os_errors(self.path, "read"):
+                self._check_open()
+                names = page[Word.NAMES]  # first, so that a change during the read causes another one
+                self._families = families = self._tails.manifest.read().families
+                self._family_count = max(self._family_count, *(number + 1 for number in families.values()))
+                mark_dropped(self._family_handles, families)
+                if RECORDS_FAMILY in families and caught_up_after == names:
+                    from nokv.engine.declarations import install_keepers
+
+                    install_keepers(self, tail, families)
+                if RECORDS_FAMILY not in families or caught_up_after == names:
+                    self._names = names
+                    return
+            tail, caught_up_after = self._fresh(), names  # This may wait for the maintainer, so the mutex is free.
+
+    def _see_declarations(self) -> None:
+        self._read_families()
+
+    def _announce(self, family: Family, *, outlasts_readers: bool) -> None:
+        """Make every member reload the declarations before its next call on a family."""
+        _, page = self._membership()
+        with page:
+            page.count(Word.NAMES)
+        self._see_families()
 
     def _set_tail(self, tail: Tail | None) -> None:
         """Make reads use `tail`. The previous one stops following the log, and its counts are kept."""
@@ -513,12 +533,7 @@ class SharedDB(SharedCore, DB):
         except Busy as error:
             raise Indeterminate(f"{error}; what was written may not be on disk yet", hint=error.hint) from None
 
-    def write_if(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
-        """Call `check()` and then write the batch, with no write of any process in between.
-
-        If `check` raises, nothing is written and the exception propagates. `check` may read, but must not write."""
-        check_write(self)
-        batch._check_owner(self)
+    def _write_if(self, batch: WriteBatch, check: Callable[[], None], sync: bool | None) -> None:
         self._admit(batch)
         self._fresh()  # so that little is left to follow while the others wait
         while True:
@@ -538,6 +553,8 @@ class SharedDB(SharedCore, DB):
             sequence = page[Word.SEQUENCE]
             if self._write_after(batch, sequence, None, check(), sync):
                 return
+            if self._must_keep(batch):
+                raise StaleBatch("a family was declared while this write was waiting", hint="run it again")
 
     def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
         _, page = self._membership()

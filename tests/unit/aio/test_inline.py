@@ -15,7 +15,7 @@ import nokv
 import nokv.aio
 from nokv._ext.base.scopes import Scope
 from nokv.aio.threads import Host
-from nokv.api import typed
+from nokv.api import view_codecs
 from nokv.api.fair_queue import Ticket
 from nokv.engine.write.writer import Writer
 from tests.support.knobs import knobs
@@ -550,7 +550,7 @@ async def test_a_put_is_not_lost_inside_the_pop_of_another_task(db, method):
 
 async def test_a_view_in_a_transaction_makes_no_codecs(db, monkeypatch):
     view = (await db.family("f")).typed(key=(str, datetime), value=int)
-    monkeypatch.delattr(typed, "key_codec")
+    monkeypatch.delattr(view_codecs, "key_codec")
     async with db.transaction() as txn:
         view.within(txn).put(("a", datetime(2026, 1, 1)), 1)
     async with db.snapshot() as snapshot:

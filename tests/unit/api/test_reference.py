@@ -17,14 +17,14 @@ MAPPING = f"{READS} items iterator keys values"
 WRITES = "clear delete delete_many delete_range increment pop popitem put put_many setdefault touch ttl"
 KEYSPACE = f"{MAPPING} {WRITES} compact get_versioned update watch"
 PUBLIC = {
-    "db": f"""{KEYSPACE} check checkpoint close closed drop_family durability export_sst families family flush
+    "db": f"""{KEYSPACE} check checkpoint close closed declare drop_family durability export_sst families family flush
         ingest_sst mode passed path refresh run sequence snapshot stats sync table_bytes transaction verify watch
         write write_batch write_if""",
     "family": f"{KEYSPACE} id name",
     "snapshot": f"{MAPPING} close closed family sequence",
-    "transaction": f"{READS} {WRITES} closed commit keys outside rollback sequence",
+    "transaction": f"{READS} {WRITES} closed commit family keys outside rollback sequence",
     "typed": f"""{WRITES} count get get_many scan items keys values close family get_versioned update watch within raw
-        key_bytes value_bytes value_of pair_of""",
+        key_bytes value_bytes value_of pair_of add patch index drop_index summary columns""",
 }
 
 

@@ -249,7 +249,8 @@ REFUSED = (nokv.UsageError, nokv.BytesRequired)
 
 
 def call_some_method(rng, handle, write):
-    name = rng.choice([name for name in METHODS if hasattr(handle, name)])
+    is_view = hasattr(handle, "raw")  # Its `add` is for declared families, and takes no key.
+    name = rng.choice([name for name in METHODS if hasattr(handle, name) and not (is_view and name == "add")])
     return name, lambda: METHODS[name](getattr(handle, name), write)
 
 
@@ -409,4 +410,4 @@ def test_every_writing_method_is_drawn():
     for name, method in itertools.chain.from_iterable(inspect.getmembers(each, callable) for each in classes):
         with contextlib.suppress(ValueError):  # a compiled method without a signature
             if not name.startswith("_") and {"value", "pairs"} & inspect.signature(method).parameters.keys():
-                assert name in (*METHODS, "typed", "value_bytes")
+                assert name in (*METHODS, "typed", "declare", "value_bytes")

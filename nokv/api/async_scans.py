@@ -1,0 +1,98 @@
+"""What the scans of asyncio share: each can be awaited for a list, and a view decodes its items.
+
+A scan hands out its items in pages with `_next_page`, so that one compiled loop can work on the rows of any handle.
+"""
+
+from collections.abc import AsyncIterator, Callable, Generator
+from typing import TYPE_CHECKING, Any, Self
+
+if TYPE_CHECKING:
+    from nokv.api.zones import ZoneCheck
+
+
+class PagedScan[T]:
+    """The base class of a scan that `await` turns into a list."""
+
+    __slots__ = ()
+
+    async def _next_page(self) -> list[T]:
+        """Return some of the next items, in a list that belongs to the caller. It is empty only at the end."""
+        raise NotImplementedError
+
+    async def _pages(self) -> AsyncIterator[list[T]]:
+        while page := await self._next_page():
+            yield page
+
+    async def _rest(self) -> list[T]:
+        items = await self._next_page()
+        while items and (page := await self._next_page()):
+            items += page
+        return items
+
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        """Return a list of all items that have not been taken yet."""
+        return self._rest().__await__()
+
+
+class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
+    """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation.
+
+    An item that cannot be decoded raises, and the scan goes on with all the others."""
+
+    def __init__(self, scan: Any, decode: Callable[[Any], T] | None, check: ZoneCheck | None = None) -> None:
+        self._scan = scan
+        self._decode = decode
+        self._check = check  # None once it has passed
+        self._fetched: list[Any] = []  # the other items of a call that has met such an item
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def _pass_check(self, check: ZoneCheck) -> None:
+        await check.run_async()
+        self._check = None
+
+    async def __anext__(self) -> T:
+        if self._check is not None:
+            await self._pass_check(self._check)
+        item: T = self._fetched.pop(0) if self._fetched else await anext(self._scan)
+        return item if self._decode is None else self._decode(item)
+
+    async def fetch(self, count: int) -> list[T]:
+        """Return the next `count` items, or fewer at the end of the scan."""
+        if self._check is not None:
+            await self._pass_check(self._check)
+        self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
+        return self._take(max(count, 0))
+
+    async def _next_page(self) -> list[T]:
+        if self._check is not None:
+            await self._pass_check(self._check)
+        self._fetched = self._fetched or await self._scan._next_page()
+        return self._take(len(self._fetched))
+
+    def _take(self, count: int) -> list[T]:
+        items = self._fetched[:count]
+        if self._decode is not None:
+            decoded: list[T] = []
+            try:
+                decoded.extend(map(self._decode, items))
+            except Exception:
+                del self._fetched[len(decoded)]
+                raise
+            items = decoded
+        del self._fetched[:count]
+        return items
+
+    async def close(self) -> None:
+        """Release what the scan holds."""
+        self._check, self._fetched = None, []
+        await self._scan.close()
+
+    aclose = close
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.close()

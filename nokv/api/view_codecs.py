@@ -1,0 +1,65 @@
+"""The codecs of a typed view, and what else follows from the types of its keys and values alone."""
+
+import functools
+import weakref
+from typing import TYPE_CHECKING, Any
+
+from nokv._ext.typed.rows import RowCodec
+from nokv.api.aliases import without_alias
+from nokv.api.arguments import copied
+from nokv.api.codecs import key_codec, value_codec
+from nokv.api.refusals import Refusals
+
+if TYPE_CHECKING:
+    from nokv._ext.typed.kinds import Kind
+    from nokv.api.schema.reading import FieldReads
+    from nokv.api.zones import ZoneRule
+
+
+class Codecs:
+    """The codecs for one type of keys and one of values. They have no state, so any views may share them.
+
+    `key_fields` is None unless they are for a declared family."""
+
+    def __init__(self, key: Any, value: Any, key_fields: tuple[str, ...] | None = None) -> None:
+        self.kinds = key, value
+        self._key_fields = key_fields or ()
+        keys, values = key_codec(key), value_codec(value)
+        self.known: Kind | None = None
+        """The fields that the class of the values has. A put must keep all others that are stored."""
+        if values.is_record:
+            from nokv.api.schema.classes import known_fields
+            from nokv.api.schema.unknown import decoder_for
+
+            self.known = known_fields(value)
+            if self.known is not None:
+                values = values._replace(
+                    decode=decoder_for(self.known, values.decode, is_declared=key_fields is not None)
+                )
+        self.rows: RowCodec[Any, Any] = RowCodec(keys, values, Refusals(keys.decode, without_alias(value)), copied)
+        self.zones: ZoneRule | None = None
+        if keys.find_times is not None:
+            from nokv.api import zones
+
+            self.zones = zones.ZoneRule(keys.find_times, keys.decode)
+
+    @functools.cached_property
+    def reads(self) -> FieldReads:
+        from nokv.api.schema.layouts import key_layout, value_layout
+        from nokv.api.schema.model import Schema
+        from nokv.api.schema.reading import FieldReads
+
+        key, value = self.kinds
+        return FieldReads(Schema(key_layout(key), value_layout(value), self._key_fields), self.rows)
+
+
+_codecs_in_use: weakref.WeakValueDictionary[tuple[int, int], Codecs] = weakref.WeakValueDictionary()
+"""By the ids of the two types, which each entry keeps alive. A view in a transaction thus finds those of its origin."""
+
+
+def codecs_for(key: Any, value: Any) -> Codecs:
+    """Return the codecs of `typed(key=key, value=value)`."""
+    codecs = _codecs_in_use.get((id(key), id(value)))
+    if codecs is None:
+        codecs = _codecs_in_use[id(key), id(value)] = Codecs(key, value)
+    return codecs
