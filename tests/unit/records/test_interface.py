@@ -1,0 +1,195 @@
+"""`declare`, `add`, `patch` and indexes behave alike on every kind of handle."""
+
+import json
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+
+import pytest
+
+import nokv
+from nokv._ext.typed.rows import encode_int
+from tests.unit.records.issues import START, Issue, Status, declare_issues, entered, issue, listed, resolved
+
+HOUR = timedelta(hours=1)
+
+
+async def keys_of(index, **bounds):
+    return await listed(index.scan(values=False, **bounds))
+
+
+async def test_add_gives_numbers_and_refuses_duplicates(db):
+    issues = await declare_issues(db)
+    first = await resolved(issues.add(Issue(0, "web", "Login fails", START)))
+    assert (await resolved(issues.get(first))).id == first == 1
+    assert await resolved(issues.add(issue(40))) == 40
+    await resolved(issues.delete(40))
+    assert await resolved(issues.add(Issue(0, "web", "Logout fails", START))) > 40
+    with pytest.raises(nokv.Duplicate, match="key 1 "):
+        await resolved(issues.add(issue(1)))
+    with pytest.raises(nokv.Duplicate, match="'title'"):
+        await resolved(issues.add(Issue(0, "web", "LOGIN FAILS", START)))
+    assert await resolved(issues.count()) == await resolved(issues.index("board").count()) == 2
+    assert "nokv:records" not in await resolved(db.families())
+
+
+async def test_an_index_pages_finds_and_summarizes(db):
+    issues = await declare_issues(db)
+    records = {n: issue(n, "web" if n % 2 else "app", points=n, labels=["a", "b"][: n % 3]) for n in range(1, 201)}
+    await resolved(issues.put_many(records))
+    board = issues.index("board")
+    page = await listed(board.scan(prefix=("web", Status.OPEN), reverse=True, limit=3))
+    assert page == [(n, records[n]) for n in (199, 197, 195)]
+    after = ("web", Status.OPEN, records[195].updated, 195)
+    assert await keys_of(board, prefix="web", reverse=True, after=after) == list(range(193, 0, -2))
+    assert await resolved(issues.index("title").find("web", "ISSUE 7")) == (7, records[7])
+    assert await resolved(issues.index("title").find("app", "Issue 7")) is None
+    assert await resolved(issues.index("label").count(prefix="b")) == len(range(2, 201, 3))
+    assert await listed(board.scan(prefix="app", limit=1, fields=("title", "points"))) == [(2, ("Issue 2", 2))]
+    by_project = await resolved(issues.summary("points", by="project"))
+    assert {name: each.sum for name, each in by_project.items()} == {"app": 10100, "web": 10000}
+    assert (await resolved(board.summary("updated", prefix="web"))).max == records[199].updated
+    pytest.importorskip("pyarrow")
+    columns = (await resolved(board.columns("id", "status", prefix="web"))).read_all()
+    assert columns.to_pylist()[:1] == [{"id": 1, "status": "open"}] and len(columns) == 100
+
+
+async def test_patch_keeps_the_expiry_and_moves_the_entries(db):
+    issues = await declare_issues(db)
+    await resolved(issues.add(issue(1)))
+    await resolved(issues.patch(1, points=2))
+    await resolved(issues.add(issue(2), ttl=HOUR))
+    assert await resolved(issues.patch(2, status=Status.CLOSED)) == issue(2, status=Status.CLOSED)
+    assert await resolved(issues.ttl(1)) is None and await resolved(issues.ttl(2)) > 3_000_000
+    assert await keys_of(issues.index("board"), prefix=("web", Status.CLOSED)) == [2]
+    assert await keys_of(issues.index("board"), prefix=("web", Status.OPEN)) == [1]
+    with pytest.raises(nokv.NotFound):
+        await resolved(issues.patch(3, points=2))
+    with pytest.raises(nokv.UsageError, match="pionts"):
+        await resolved(issues.patch(1, pionts=2))
+
+
+async def test_a_transaction_sees_its_writes_and_may_swap_unique_values(db):
+    issues = await declare_issues(db)
+    await resolved(issues.put_many({n: issue(n) for n in (1, 2, 3)}))
+    async with entered(db.snapshot()) as before:
+        async with entered(db.transaction()) as txn:
+            inside = issues.within(txn)
+            await resolved(inside.patch(1, title="Issue 2"))
+            await resolved(inside.patch(2, title="Issue 1"))
+            inside.delete(3)
+            added = await resolved(inside.add(Issue(0, "web", "A new one", START)))
+            assert await keys_of(inside.index("title")) == [added, 2, 1]
+        assert await keys_of(issues.index("title")) == [added, 2, 1]
+        assert await keys_of(issues.index("title").within(before)) == [1, 2, 3]
+
+
+async def test_a_handle_from_before_the_declaration_is_held_to_it(stores):
+    raw = await resolved((await stores.open()).family("issues", create=True))
+    record = {"id": 1, "project": "web", "title": "First", "updated": "2026-01-01T00:00:00"}
+    await resolved(raw.put(encode_int(1), json.dumps(record).encode()))
+    issues = await declare_issues(await stores.open())
+
+    await resolved(raw.put(encode_int(2), json.dumps(record | {"id": 2, "title": "Second"}).encode()))
+    with pytest.raises(nokv.UsageError, match="points"):
+        await resolved(raw.put(encode_int(1), json.dumps(record | {"points": "many"}).encode()))
+    with pytest.raises(nokv.UsageError, match="its key"):
+        await resolved(raw.put(encode_int(3), json.dumps(record).encode()))
+    assert await keys_of(issues.index("title")) == [1, 2]
+    await resolved(raw.delete_range(end=encode_int(2)))
+    assert await keys_of(issues.index("title")) == [2]
+    await resolved(raw.clear())
+    assert await keys_of(issues.index("title")) == []
+
+
+async def test_a_failed_unique_index_leaves_the_family_as_it_was(db):
+    issues = await declare_issues(db, {})
+    await resolved(issues.put_many({1: issue(1), 2: issue(2, title="ISSUE 1")}))
+    with pytest.raises(nokv.Duplicate, match="1 and 2"):
+        await declare_issues(db)
+    await resolved(issues.put(3, issue(3, title="issue 1")))
+    await resolved(issues.delete_many([2, 3]))
+    issues = await declare_issues(db)
+    assert await keys_of(issues.index("title")) == [1]
+    await resolved(issues.drop_index("title"))
+    await resolved(issues.put(2, issue(2, title="ISSUE 1")))
+    with pytest.raises(nokv.NotFound, match="no index 'title'"):
+        issues.index("title")
+
+
+async def test_a_dropped_family_takes_its_declaration_with_it(db):
+    issues = await declare_issues(db)
+    await resolved(issues.add(issue(1)))
+    await resolved(db.drop_family("issues"))
+    with pytest.raises(nokv.NotFound):
+        await resolved(issues.add(issue(2)))
+    family = await resolved(db.family("issues", create=True))
+    await resolved(family.put(b"any", b"thing"))
+    await resolved(family.delete(b"any"))
+    assert await keys_of((await declare_issues(db)).index("board")) == []
+
+
+@dataclass
+class Old:
+    name: str
+    cents: int
+
+
+@dataclass
+class New:
+    name: str
+    cents: int
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Second:
+    name: str
+    euros: float
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_an_old_class_keeps_the_fields_that_it_lacks(stores, is_declared):
+    async def view_of(db, kind):
+        if is_declared:
+            return await resolved(db.declare("items", key="name", value=kind))
+        return (await resolved(db.family("items", create=True))).typed(key=str, value=kind)
+
+    db = await stores.open()
+    old, new = await view_of(db, Old), await view_of(await stores.open(), New)
+    await resolved(new.put("a", New("a", 1, ["kept"])))
+    await resolved(old.put("a", replace(await resolved(old.get("a")), cents=2)))
+    await resolved(old.patch("a", cents=3))
+    await resolved(old.put_many({"a": Old("a", 4)}))
+    _, version = await resolved(old.get_versioned("a"))
+    await resolved(old.put("a", Old("a", 5), expect=version))
+    for begin in (db.transaction, db.write_batch):
+        async with entered(begin()) as writes:
+            old.within(writes).put("a", Old("a", 6))
+    batch = nokv.WriteBatch()
+    old.within(batch).put("a", Old("a", 7))
+    await resolved(db.write(batch))
+    assert await resolved(new.get("a")) == New("a", 7, ["kept"])
+
+
+async def test_an_upgrade_converts_each_record_once_and_ends_the_old_version(stores):
+    old = await resolved((await stores.open()).declare("items", key="name", value=Old, indexes={"name": "name"}))
+    await resolved(old.put_many({"a": Old("a", 150), "b": Old("b", 250)}, ttl=HOUR))
+    db, calls = await stores.open(), []
+
+    def in_euros(fields):
+        calls.append(fields["name"])
+        return {"name": fields["name"], "euros": fields["cents"] / 100}
+
+    with pytest.raises(nokv.SchemaMismatch, match=r"cents(.|\n)*euros"):
+        await resolved(db.declare("items", key="name", value=Second))
+    for _ in range(2):
+        options = {"indexes": {"price": "euros"}, "version": 2, "upgrade": {2: in_euros}}
+        items = await resolved(db.declare("items", key="name", value=Second, **options))
+    assert sorted(calls) == ["a", "b"] and await resolved(items.ttl("a")) > 3_000_000
+    assert await listed(items.index("price").scan(2.0, keys=False)) == [Second("b", 2.5)]
+    with pytest.raises(nokv.SchemaMismatch, match="version 2"):
+        await resolved(old.get("a"))
+    with pytest.raises(nokv.SchemaMismatch, match="version 2"):
+        await resolved(old.put("c", Old("c", 1)))
+    with pytest.raises(nokv.SchemaMismatch, match="version 2"):
+        await resolved(old.delete("a"))
