@@ -42,6 +42,7 @@ ROWS = (
     "threads:2000:1000",
     "processes:5:1",
     "processes:10:20",
+    "processes:100:1",
     "processes:100:20",
 )
 """The kind and number of the callers, and the number of keys."""
