@@ -4,6 +4,9 @@ Both stores are read in key order, family by family, and only the differences ar
 needs no record of its progress. A first pass finds out whether anything in the target would be lost.
 An empty directory first takes those tables of another one that it can take as files, which leaves fewer differences.
 
+A declared family of the target keeps its indexes during the copy. The source's declaration is added once the records
+are there (transfer/declared.py).
+
 Throughout, `row` is a row of the source, and `present` the row that the target has for the same key.
 """
 
@@ -18,9 +21,10 @@ from typing import TYPE_CHECKING, Final
 from nokv._ext.text.pages import lasting_pairs, page_bytes
 from nokv.api.literal import format_literal
 from nokv.backup.transfer.bulk import BulkRows, StageProgress, pages_of
+from nokv.backup.transfer.declared import Carried, keeper_of, keeper_of_all_records
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.keyspace import PLAIN_NAME
-from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
+from nokv.errors import Duplicate, NotFound, NotSupported, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
@@ -103,7 +107,9 @@ class Copy:
         self._families = {name: _FamilyCopy(name, store, prefix, drop_ttl, meter) for name, store in stores.items()}
 
     def losses(self, target: BulkRows) -> Changes:
-        """Count what `run` would overwrite and delete. This reads only up to the last key of the target."""
+        """Count what `run` would overwrite and delete. This reads only up to the last key of the target.
+
+        Raise an error if a declaration of either side does not allow the copy."""
         changes = Changes()
         for name, family in self._families.items():
             if (there := _existing(target, name)) is not None:
@@ -126,6 +132,7 @@ class Copy:
         took_tables = self._is_whole and target.take_tables(self._source, self._meter.show_tables)
         for family, there in zip(self._families.values(), targets, strict=True):
             family.run(there, changes, digest, replace=replace, is_new=took_tables)
+            family.declare(there)
         if took_tables:  # Their rows were equal when they were compared.
             changes.added, changes.unchanged = changes.added + changes.unchanged, 0
         return changes, digest
@@ -150,29 +157,68 @@ class _FamilyCopy:
         self._prefix = prefix
         self._drop_ttl = drop_ttl
         self._meter = meter
+        keeper = keeper_of_all_records(source)
+        self._carried = None if keeper is None else Carried(source, keeper)
 
     def losses(self, target: BulkRows, changes: Changes) -> None:
+        self._check_declarations(target)
         there = self._meter.begin("compared").watch(self._pages_of(target))
         for rows, present in _aligned(self._pages(), there, whole_source=False):
             changes.count_page(rows, present)
 
     def plan(self, target: BulkRows | None, check: Callable[[list[Row]], None], changes: Changes) -> None:
+        if target is not None:
+            self._check_declarations(target)
         there = () if target is None else self._pages_of(target)
         for rows, present in _aligned(self._meter.begin("compared").watch(self._pages()), there):
             to_write, _to_delete = changes.count_page(rows, present)
             for row in to_write:
                 check([row])
 
+    def _check_declarations(self, target: BulkRows) -> None:
+        """Raise an error unless the records of each side fit the declaration that the target is going to have."""
+        present = keeper_of(target)
+        unchecked: Iterable[Row] = ()
+        if self._carried is not None and target.name != PLAIN_NAME:
+            keeper = self._carried.keeper_after(target.name, present)
+            if present is None and self._prefix:
+                unchecked = (row for row in target.rows() if not row[_KEY].startswith(self._prefix))
+        elif present is not None:
+            keeper, unchecked = present, self._source.rows(prefix=self._prefix)
+        for key, value, _expiry in unchecked:
+            try:
+                keeper.check(key, value)
+            except UsageError as error:
+                hint = "correct that record, or copy into another family with --to-family; nothing was copied"
+                raise PreconditionFailed(str(error), hint=hint) from None
+
+    def declare(self, target: BulkRows) -> None:
+        """Give the source's declaration to the target, which has the records now."""
+        if self._carried is None:
+            return
+        if target.name == PLAIN_NAME:
+            self._meter.say(f"warning  the declaration of {self._source.name} was not copied: plain keys have none")
+            return
+        indexed = self._meter.begin("indexed")
+        try:
+            self._carried.declare(target, indexed.reach)
+        except Duplicate as error:
+            hint = "the records are copied, but not the unique index; correct them in the target, and copy again"
+            raise Duplicate(str(error), index=error.index, hint=hint) from None
+
     def run(self, target: BulkRows, changes: Changes, digest: ContentDigest, *, replace: bool, is_new: bool) -> None:
         """Write the differences page by page, and read the target back. `digest` gets all pairs of the source.
 
         `is_new` says that nobody else can write to the target, and that this copy has brought all rows that it has.
         """
+        if self._carried is not None:
+            self._carried.add_fields(target)
         copied = self._meter.begin("copied")
         start = self._pass_equal_pages(target, changes, digest, copied) if is_new else b""
         lasting = ContentDigest()  # of the source's rows that do not expire, and that must be read back
         expiring = False  # the source also has rows that do
         unchecked = None  # the first key that must be read back
+        is_cleared = False  # the rows that are yet to be overwritten have been deleted
         for rows, present in _aligned(copied.watch(self._pages(start)), self._pages_of(target, start)):
             # 1. Count the page, and write the differences.
             to_write, to_delete = changes.count_page(rows, present)
@@ -180,10 +226,18 @@ class _FamilyCopy:
                 raise _disturbed(
                     f"another client has written {format_literal(changes.first_loss, limit=80)} in the target"
                 )
-            if to_write:
-                target.put_many(to_write)
             if to_delete:
                 target.delete_many(to_delete)
+            if to_write:
+                try:
+                    target.put_many(to_write)
+                except Duplicate:
+                    # The unique value may belong to a later record, which this copy has yet to change or to delete.
+                    if not replace or is_cleared:
+                        raise
+                    self._delete_differing(target, to_write[0][_KEY])
+                    is_cleared = True
+                    target.put_many(to_write)
 
             # 2. Add the source's rows to the digests.
             pairs = lasting_pairs(rows)
@@ -196,6 +250,13 @@ class _FamilyCopy:
         target.sync()
         if unchecked is not None or not is_new:
             self._read_back(target, lasting, unchecked if is_new else None, expiring=expiring)
+
+    def _delete_differing(self, target: BulkRows, start: bytes) -> None:
+        """Delete the target's rows from `start` on that the copy is going to overwrite or delete anyway."""
+        for rows, present in _aligned(self._pages(start), self._pages_of(target, start), whole_source=False):
+            values = {key: value for key, value, _expiry in rows}
+            if differing := [key for key, value, _expiry in present if values.get(key) != value]:
+                target.delete_many(differing)
 
     def _pass_equal_pages(self, target: BulkRows, changes: Changes, digest: ContentDigest, copied: _Pass) -> bytes:
         """Count the first pages, which are equal after tables were taken. Return the key at which the rest begins."""
@@ -270,6 +331,12 @@ class _Pass:
         for page in pages:
             yield page
             self.add(len(page), page_bytes(page), page[-1][_KEY])
+
+    def reach(self, keys: int) -> None:
+        """Report a pass of which only the number of keys so far is known."""
+        if (now := time.monotonic()) - self._said > SAY_EVERY_S:
+            self._said = now
+            self._meter.say(f"{self._action} {keys:,} keys")
 
     def add(self, keys: int, size: int, reached: bytes) -> None:
         meter, action = self._meter, self._action

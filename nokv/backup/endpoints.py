@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import nokv
+from nokv.api.hidden import declaration_key
 from nokv.backup.opening import open_directory, require_readable
 from nokv.backup.transfer.bulk import BulkRows
 from nokv.backup.transfer.directory import DirectoryRows
@@ -32,6 +33,10 @@ class DirectoryEndpoint:
     def read(self) -> BulkRows:
         """Open the source. A read-only directory does not change, even while another process writes to it."""
         return self._open(write=False)
+
+    def is_declared(self, family: str) -> bool:
+        with self.read() as rows:
+            return rows.hidden_value(declaration_key(family)) is not None
 
     def preview(self) -> BulkRows | None:
         """Open the target of a dry run. Return None if it does not exist yet."""
@@ -94,9 +99,16 @@ class ServerEndpoint:
 
     preview = write = read  # One connection serves all three purposes.
 
+    @property
+    def has_families(self) -> bool:
+        return self._rows.inner.client.mode == "cluster"
+
+    def is_declared(self, family: str) -> bool:
+        return self._rows.hidden_value(declaration_key(family)) is not None
+
     def family(self, name: str, *, create: bool) -> BulkRows | None:
         """Return a family of the target, or None if it does not exist. etcd and TiKV have only their plain keys."""
-        if self._rows.inner.client.mode != "cluster":
+        if not self.has_families:
             return self.read()
         try:
             return self.read().family(name, create=create)
@@ -114,13 +126,11 @@ Endpoint = DirectoryEndpoint | ServerEndpoint
 class ResumeMarker:
     """The timestamp of an unfinished copy, as the name of an empty file. If it is lost, the copy starts again."""
 
-    def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None, family: str | None) -> None:
+    def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None, *families: str | None) -> None:
         state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self._folder = Path(state, "nokv", "copy")
         # The stem of the file's name is a hash of what is copied, and where to.
-        identity: tuple[object, ...] = (source.name, target.name, prefix)
-        if family is not None:
-            identity += (family,)
+        identity = (source.name, target.name, prefix, *filter(None, families))
         self._stem = hashlib.sha256(repr(identity).encode()).hexdigest()[:32]
 
     def _files(self) -> list[Path]:

@@ -5,10 +5,12 @@ it for a directory, and `cluster.py` for a cluster, etcd and TiKV.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from nokv._ext.text.pages import paged
+from nokv.api.hidden import RECORDS_FAMILY
+from nokv.errors import NotFound, NotSupported
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
@@ -40,7 +42,14 @@ def pages_of[RowT: tuple[Any, ...]](rows: Iterable[RowT]) -> Iterator[list[RowT]
 
 
 class BulkRows(ABC):
-    """The rows of one family. The methods block, and a `with` block closes the directory or the connection."""
+    """The rows of one family. The methods block, and a `with` block closes the directory or the connection.
+
+    A write to a declared family keeps its indexes, as a program's would."""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of the family."""
 
     @abstractmethod
     def put_many(self, rows: Sequence[Row]) -> None:
@@ -80,11 +89,23 @@ class BulkRows(ABC):
 
     @abstractmethod
     def families(self) -> list[str]:
-        """Return the names of the families other than the default one."""
+        """Return the names of the families other than the default one and the hidden one."""
 
     @abstractmethod
     def family(self, name: str, *, create: bool = False) -> BulkRows:
         """Return the rows of one family. They share the connection and the snapshot, so close only one of the two."""
+
+    def hidden_value(self, key: bytes) -> bytes | None:
+        """Return a value of the family that has the declarations, from the same snapshot as the rows."""
+        try:
+            hidden = self.family(RECORDS_FAMILY)
+        except NotFound, NotSupported:
+            return None
+        return dict(hidden.pairs(prefix=key, limit=1)).get(key)
+
+    @abstractmethod
+    def call[T](self, procedure: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """Run a procedure of `nokv.api.schema` on the whole database or client, and return its result."""
 
     def bypass_log(self) -> None:  # noqa: B027  (only a directory has a log to bypass)
         """Let `put_many` write to the tables alone, which is faster. Watchers and backup followers would miss that."""

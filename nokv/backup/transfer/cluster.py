@@ -6,14 +6,17 @@ ones. A `Hold` keeps the versions of one timestamp from being collected.
 
 import asyncio
 import copy
-from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from nokv.backup.transfer.bulk import BulkRows, Pair, is_full
-from nokv.client.aio import AsyncClusterClient
+from nokv.api.hidden import RECORDS_FAMILY
+from nokv.backup.transfer.bulk import BulkRows, Pair, is_full, pages_of
+from nokv.client.aio import AsyncClusterClient, AsyncClusterFamily
 from nokv.client.arguments import check_sizes, check_step_sizes, key_range
 from nokv.client.backend import Commit, Scan
 from nokv.client.engines.base import EngineBackend
+from nokv.client.family_writes import FamilyWrites
 from nokv.client.hold import Hold
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
@@ -48,6 +51,13 @@ class ClusterRows(BulkRows):
     def pin(self, timestamp: int = 0, prefix: bytes | None = None, *, renew_ms: int = FOR_LONG) -> int:
         """Make all reads use one timestamp, and return it. See `AsyncClusterRows.pin`."""
         return self._run(self.inner.pin(timestamp, prefix, renew_ms=renew_ms))
+
+    @property
+    def name(self) -> str:
+        return self.inner.name
+
+    def call[T](self, procedure: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return self._run(procedure(self.inner.client))
 
     def put_many(self, rows: Sequence[Row]) -> None:
         self._run(self.inner.put_many(rows))
@@ -123,8 +133,12 @@ class AsyncClusterRows:
         self._pinned = hold
         return hold.timestamp
 
+    @property
+    def name(self) -> str:
+        return self._space.name
+
     async def families(self) -> list[str]:
-        return list((await self.catalog()).ids)
+        return [name for name in (await self.catalog()).ids if name != RECORDS_FAMILY]
 
     async def family(self, name: str, *, create: bool = False) -> AsyncClusterRows:
         """Return the rows of another family, which share this object's client and pinned timestamp."""
@@ -168,6 +182,21 @@ class AsyncClusterRows:
             await self._backend.put_rows(rows)
             return
         self.check_rows(rows)
+        family = self._handle()
+
+        async def in_batches() -> None:
+            for page in pages_of(rows):
+                async with self.client.write_batch() as batch:
+                    for key, value, at_ms in page:
+                        batch.put(key, value, family, expires_at_ms=at_ms)
+
+        # Only the commit of a batch keeps the indexes of a declared family. The stores refuse all other writes to it.
+        await FamilyWrites(self._backend, family).either(partial(self._put_plainly, rows), in_batches)
+
+    def _handle(self) -> AsyncClusterFamily:
+        return AsyncClusterFamily(self._backend, False, self._space)
+
+    async def _put_plainly(self, rows: Sequence[Row]) -> None:
         wrap = self._space.wrap
 
         # Expiring values are written last, whatever their position. So only the last row of each key may be kept.
@@ -207,7 +236,8 @@ class AsyncClusterRows:
                 await backend.deadlines.pause(backoff, deadline, error)
 
     async def delete_many(self, keys: Sequence[bytes]) -> None:
-        await self._backend.write([(self._space.wrap(key), None) for key in keys], self._deadline())
+        deletes = [(self._space.wrap(key), None) for key in keys]
+        await FamilyWrites(self._backend, self._handle()).write(deletes, self._deadline())
 
     async def pairs(self, prefix: bytes | None, limit: int | None) -> AsyncIterator[list[Pair]]:
         scan = Scan(*self._space.bounds(*key_range(start=None, end=None, prefix=prefix)), limit=limit)

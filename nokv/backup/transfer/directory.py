@@ -1,14 +1,14 @@
 """Implements `BulkRows` for a directory."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import nokv
 from nokv._ext.text.pages import lasting_pairs, page_bytes, without_expiry
 from nokv.api.arguments import scan_range
 from nokv.backup.transfer.bulk import BulkRows, PackedPage, Pair, pages_of
-from nokv.cluster.keyspace import FIRST_PROMOTED_ID
+from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN_NAME
 from nokv.engine.server_api import may_expire, new_batch
 
 if TYPE_CHECKING:
@@ -28,6 +28,15 @@ class DirectoryRows(BulkRows):
         self._data = db if self._family is None else self._family
         self._is_logged = True
         self._moved_bytes = 0  # since the tables were last released
+
+    @property
+    def name(self) -> str:
+        return PLAIN_NAME if self._family is None else self._family.name
+
+    def call[T](self, procedure: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        from nokv.api.schema.driving import finish
+
+        return finish(procedure(self._db))
 
     def put_many(self, rows: Sequence[Row]) -> None:
         """Store all rows or none."""
@@ -96,8 +105,7 @@ class DirectoryRows(BulkRows):
     ) -> int:
         from nokv.engine.live_sample import sample_live
 
-        name = "plain" if self._family is None else self._family.name
-        bounds = name, *scan_range(start, end, prefix)
+        bounds = self.name, *scan_range(start, end, prefix)
         samples = sample_live(self._db, [bounds], lambda _family, _key: None)
         return round(sum(sample.copies * (len(sample.key) + sample.value_bytes) for sample in samples))
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.read.version import Version
 from nokv._ext.sst.table import Table
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.db import DB
 from nokv.engine.server_api import has_entries, has_key_versions, prepare_ingest, replace_ranges
 from nokv.engine.sst.external import LINKED_SEQUENCE_MAX, open_linked, place, touches
@@ -30,6 +31,8 @@ def copy_tables(source: DB, target: DB, progress: Callable[[int, int], None]) ->
         return 0
     if has_entries(target, [(name, None, None) for name in families]):
         return 0
+    if any(RECORDS_FAMILY in db._stored_families() for db in (source, target)):
+        return 0  # A table may have entries of the source's indexes, and would bypass those of the target.
 
     ids = set(families.values())
     tables = [

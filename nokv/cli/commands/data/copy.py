@@ -7,10 +7,11 @@ interrupted copy resumes at that timestamp, because at a newer one the keys that
 
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from nokv.api.hidden import check_not_hidden
 from nokv.cli.confirm import ask_name, confirm_option
 from nokv.cli.locations import resolve_target
 from nokv.cli.notation import key_text, key_word, notation_options
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 class _Options:
     prefix: bytes | None
     family: str | None
+    to_family: str | None
     at: int | None
     drop_ttl: bool
     replace: bool
@@ -39,11 +41,19 @@ class _Options:
     dry_run: bool
 
 
+class _Side(NamedTuple):
+    """FROM or TO, with the one family that is copied there, or with None for all."""
+
+    endpoint: Endpoint
+    family: str | None
+
+
 @click.command()
 @click.argument("source", metavar="FROM", type=TargetPath())
 @click.argument("target", metavar="TO", type=TargetPath())
 @click.option("--prefix", help="Copy and compare only the keys that start with this prefix.")
 @click.option("--family", help="Copy only this family of a directory, or between two clusters.  [default: all]")
+@click.option("--to-family", metavar="NAME", help="Copy the family that --family names into this family of TO.")
 @click.option("--at", type=POSITIVE, help="Read FROM as of this timestamp, or this revision of etcd.  [default: now]")
 @click.option(
     "--drop-ttl", is_flag=True, help="Copy expiring values without their time to live, so that they never expire in TO."
@@ -68,6 +78,7 @@ def copy(
     target: str,
     prefix: str | None,
     family: str | None,
+    to_family: str | None,
     from_tls_dir: str | None,
     to_tls_dir: str | None,
     timeout_s: float,
@@ -78,6 +89,7 @@ def copy(
 
     Each side is a directory, the directory of a local cluster, nokv://HOST:PORT, etcd://HOST:PORT, tikv://HOST:PORT
     or @NAME. FROM may be in use. After an interrupt, the same command resumes. No data in TO is lost without --replace.
+    A declared family takes along its declaration, its indexes and the counter of `add`.
 
     \b
     Example:
@@ -85,36 +97,61 @@ def copy(
     """
     from nokv.backup.endpoints import DirectoryEndpoint
 
+    if to_family is not None and family is None:
+        raise UsageError("--to-family needs --family", hint=f"--family {PLAIN_NAME} names the default family of FROM")
+    for name in filter(None, (family, to_family)):
+        check_not_hidden(name)
     origin = _endpoint(source, family, from_tls_dir, timeout_s)
-    destination = _endpoint(target, family, to_tls_dir, timeout_s)
-    if origin.name == destination.name:
+    destination = _endpoint(target, to_family or family, to_tls_dir, timeout_s)
+    if origin.name == destination.name and to_family in (None, family):
         raise UsageError(f"FROM and TO are both {origin.name}")
     if options["at"] and isinstance(origin, DirectoryEndpoint):
         raise UsageError("--at is for a server: a directory keeps no old versions")
-    wanted = _prefix(prefix, (origin, destination), family, replace=options["replace"]) if prefix else None
-    result = _copy(origin, destination, _Options(wanted, family, **options))
+    sides = _sides(origin, destination, family, to_family)
+    wanted = _prefix(prefix, sides, family, replace=options["replace"]) if prefix else None
+    result = _copy(sides, _Options(wanted, family, to_family, **options))
     del result["first_loss"]
     emit("copy", {"from": origin.name, "to": destination.name, **result}, output, _text)
 
 
-def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None, *, replace: bool) -> bytes:
-    """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
+def _sides(source: Endpoint, target: Endpoint, family: str | None, to_family: str | None) -> tuple[_Side, _Side]:
+    """Return both endpoints with the family that is copied there.
+
+    Between a directory and a server, --family alone names the directory's family, and the server has its rows as plain
+    keys. Those cannot be declared, so a declared family has its name on a cluster too."""
     from nokv.backup.endpoints import ServerEndpoint
 
+    servers = [endpoint for endpoint in (source, target) if isinstance(endpoint, ServerEndpoint)]
+    if to_family not in (None, PLAIN_NAME) and isinstance(target, ServerEndpoint) and not target.has_families:
+        raise UsageError(f"{target.name} has no families", hint="leave --to-family out")
+    if family is None or to_family is not None or len(servers) != 1:
+        return _Side(source, family), _Side(target, to_family or family)
+    if servers[0].has_families and source.is_declared(family):
+        return _Side(source, family), _Side(target, family)
+    if source is servers[0] and family in source.read().families():
+        raise UsageError(
+            f"{source.name} has a family {family} too, but --family would copy its plain family into the directory's",
+            hint=f"to copy that family: --to-family {family}; "
+            f"to copy the plain one: --family {PLAIN_NAME} --to-family {family}",
+        )
+    if source is servers[0]:
+        return _Side(source, PLAIN_NAME), _Side(target, family)
+    return _Side(source, family), _Side(target, PLAIN_NAME)
+
+
+def _prefix(text: str, sides: tuple[_Side, _Side], family: str | None, *, replace: bool) -> bytes:
+    """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
     # A word may be text or a typed key (`notation.py`). If it can only be text, the stored keys need not be read.
     word = key_word(text, family, "prefix")
     if word.typed is None and not word.may_match_a_tag:
         return word.plain
 
     # Otherwise the stored keys decide: those of FROM, and with `replace` also those of TO.
-    between_servers = all(isinstance(endpoint, ServerEndpoint) for endpoint in endpoints)
     selections: list[Selection] = []
     with ExitStack() as opened:
-        for endpoint in endpoints if replace else endpoints[:1]:
+        for endpoint, name in sides if replace else sides[:1]:
             if (store := endpoint.open_store()) is not None:
-                # In a copy between a directory and a server, --family names a family of the directory only.
-                uses_plain = family is not None and isinstance(endpoint, ServerEndpoint) and not between_servers
-                selections += every_family(opened.enter_context(store), PLAIN_NAME if uses_plain else family)
+                selections += every_family(opened.enter_context(store), name)
         return common_prefix(selections, word, deletes=replace)
 
 
@@ -141,29 +178,32 @@ def _endpoint(text: str, family: str | None, tls_dir: str | None, timeout_s: flo
     return ServerEndpoint(address, tls_dir, timeout_s)
 
 
-def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, Any]:
+def _copy(sides: tuple[_Side, _Side], options: _Options) -> dict[str, Any]:
     """Run the copy, or only plan it, and return the fields of the result."""
     from nokv.backup.copy import Copy
     from nokv.backup.endpoints import ResumeMarker, ServerEndpoint
 
+    (source, source_family), (target, target_family) = sides
     prefix, timestamp = options.prefix, None
-    marker = ResumeMarker(source, target, prefix, options.family)
+    marker = ResumeMarker(source, target, prefix, options.family, options.to_family)
     with source.read() as reading, ExitStack() as opened:
         # 1. Open both sides. In a dry run, `writing` is None if the target does not exist.
         if isinstance(source, ServerEndpoint):
             timestamp = source.pin(options.at or 0, prefix)  # fail before the target is created
-            if options.family is not None and not isinstance(target, ServerEndpoint):
-                _refuse_family_of_server(reading, source, options.family)
+            if source_family is not None:
+                reading.family(source_family)
         if not options.dry_run and not isinstance(target, ServerEndpoint):
             target.prepare_for(source)
         writing = target.preview() if options.dry_run else target.write()
         if writing is not None:
             opened.enter_context(writing)
+        if target_family is not None and isinstance(target, ServerEndpoint):
+            writing = target.family(target_family, create=not options.dry_run)
 
         # 2. Go back to the snapshot of an interrupted copy, if that has written anything.
         if isinstance(source, ServerEndpoint):
             earlier = 0 if options.at or options.replace else marker.read()
-            if earlier and writing is not None and list(writing.pairs(prefix=prefix, limit=1)):
+            if earlier and writing is not None and _has_keys(writing, prefix, in_all_families=source_family is None):
                 try:
                     timestamp = source.pin(earlier, prefix)
                     note("resuming an interrupted copy")
@@ -174,9 +214,8 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
         # 3. Select the families. The endpoint of a directory has done that already.
         families = reading.families() if options.family is None else []
         rows = reading
-        if options.family is not None and isinstance(source, ServerEndpoint) and isinstance(target, ServerEndpoint):
-            rows = reading.family(options.family)
-            writing = target.family(options.family, create=not options.dry_run)
+        if source_family is not None and isinstance(source, ServerEndpoint):
+            rows = reading.family(source_family)
         line = opened.enter_context(ProgressLine())
         progress = line.update if line.shown else None
         job = Copy(rows, prefix=prefix, drop_ttl=options.drop_ttl, say=note, families=families, progress=progress)
@@ -209,13 +248,9 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
     return {"timestamp": timestamp, **asdict(changes), **totals}
 
 
-def _refuse_family_of_server(reading: BulkRows, source: Endpoint, family: str) -> None:
-    """Raise UsageError if the server has the directory's family too. The copy would fill it with the plain keys."""
-    if family in reading.families():
-        raise UsageError(
-            f"{source.name} has a family {family} too, but --family would copy its plain family into the directory's",
-            hint="leave --family out, or pipe `nokv export -` into `nokv import -`, each with its own --family",
-        )
+def _has_keys(rows: BulkRows, prefix: bytes | None, *, in_all_families: bool) -> bool:
+    others = map(rows.family, rows.families()) if in_all_families else ()
+    return any(family.has_keys(prefix=prefix) for family in (rows, *others))
 
 
 def _permit(changes: Changes, target: Endpoint, options: _Options) -> bool:
