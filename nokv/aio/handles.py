@@ -64,6 +64,9 @@ class Reads:
 
     typed = async_typed
 
+    def _notes(self) -> Any:
+        return self._target._notes()
+
     def _checked_scan(self, begin: Callable[[Any], tuple[ZoneCheck | None, Any]]) -> tuple[None, AsyncScan[Any]]:
         """Check the time zones in the call that fetches the first items, which may save a thread switch."""
 

@@ -62,6 +62,9 @@ class AsyncTransaction:
     def _written_by(self, known: Kind, family: FamilyLike) -> None:
         self._inner._written_by(known, blocking_family(family))
 
+    def _notes(self, family: FamilyLike = None) -> Any:
+        return self._inner._notes(family)
+
     def _write_as_is(self) -> None:
         self._inner._write_as_is()
 

@@ -6,6 +6,8 @@ A scan hands out its items in pages with `_next_page`, so that one compiled loop
 from collections.abc import AsyncIterator, Callable, Generator
 from typing import TYPE_CHECKING, Any, Self
 
+from nokv.api.encodings import NotesNeeded, with_notes
+
 if TYPE_CHECKING:
     from nokv.api.zones import ZoneCheck
 
@@ -56,20 +58,27 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         if self._check is not None:
             await self._pass_check(self._check)
         item: T = self._fetched.pop(0) if self._fetched else await anext(self._scan)
-        return item if self._decode is None else self._decode(item)
+        try:
+            return item if self._decode is None else self._decode(item)
+        except NotesNeeded:
+            self._fetched.insert(0, item)
+            return (await with_notes(lambda: self._take(1)))[0]
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
         if self._check is not None:
             await self._pass_check(self._check)
         self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
-        return self._take(max(count, 0))
+        return await with_notes(lambda: self._take(max(count, 0)))
 
     async def _next_page(self) -> list[T]:
         if self._check is not None:
             await self._pass_check(self._check)
         self._fetched = self._fetched or await self._scan._next_page()
-        return self._take(len(self._fetched))
+        try:
+            return self._take(len(self._fetched))
+        except NotesNeeded:
+            return await with_notes(lambda: self._take(len(self._fetched)))
 
     def _take(self, count: int) -> list[T]:
         items = self._fetched[:count]
@@ -77,6 +86,8 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
             decoded: list[T] = []
             try:
                 decoded.extend(map(self._decode, items))
+            except NotesNeeded:
+                raise
             except Exception:
                 del self._fetched[len(decoded)]
                 raise

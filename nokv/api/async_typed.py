@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, ov
 from nokv.api.async_scans import DecodedScan
 from nokv.api.changes import AsyncTypedWatcher
 from nokv.api.derived import DONE, MISSING, Done
+from nokv.api.encodings import NotesNeeded, with_notes
 from nokv.api.index_views import AsyncIndexView
 from nokv.api.questions import AsyncQuestions
 from nokv.api.types import UNREAD, FamilyLike, Ttl
-from nokv.api.view import Leading, Range, View, updated_pairs
+from nokv.api.view import INT_BYTES, Leading, Range, View, updated_pairs
 
 if TYPE_CHECKING:
     from nokv.api.options import (
@@ -47,8 +48,8 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
     """The methods that are awaited in a transaction too."""
 
     async def __aiter__(self) -> AsyncIterator[K]:
-        async for key in self.raw.scan(values=False):
-            yield self._codec.key_of(key)
+        async for key in self.scan(values=False):
+            yield key
 
     async def contains(self, key: K) -> bool:
         """Return True if there is a value under `key`."""
@@ -137,13 +138,19 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
         """Return the value of `key`, or `default` if it is missing."""
         stored = self._codec.key_bytes(key)
         found = await self.raw.get(stored)
-        return default if found is None else self._codec.value_at(stored, found)
+        try:
+            return default if found is None else self._codec.value_at(stored, found)
+        except NotesNeeded:
+            return await with_notes(lambda: default if found is None else self._codec.value_at(stored, found))
 
     async def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
         stored = self._codec.keys_bytes(keys)
         found = await self.raw.get_many(stored)
-        return self._codec.values_at(stored, found)
+        try:
+            return self._codec.values_at(stored, found)
+        except NotesNeeded:
+            return await with_notes(lambda: self._codec.values_at(stored, found))
 
     @overload
     def scan(
@@ -239,8 +246,9 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
         `after` continues behind that key, such as the last one of a page.
         `values=False` yields only keys, and `keys=False` only values.
         `fields` yields one field of each record, or a tuple of several, in its place."""
+        view = self._chosen_by(options) if "family" in options else self
         passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
-        return self._scan(start, end, prefix, after, fields, passed)
+        return view._scan(start, end, prefix, after, fields, passed)
 
     async def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -251,6 +259,11 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        if "family" in options:
+            return await self._chosen_by(options).increment(key, by, **options)
+        # Bytes that only look like an int must be refused before the family is noted to have ints.
+        if self._codec.must_note and len(await self.raw.get(self.key_bytes(key), b"")) == INT_BYTES:
+            await self.get(key)
         found: V = await self.raw.increment(self._codec.key_bytes(key), self._addition(by), **options)
         return found
 
@@ -330,6 +343,8 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
+        if "family" in options:
+            return await self._chosen_by(options).put(key, value, **options)
         found: int | None = await self._writes.put(
             self._codec.key_bytes(key), self._codec.value_bytes(value), **options
         )
@@ -343,7 +358,12 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
         stored = self._codec.key_bytes(key)
         found = await self.raw.get_versioned(stored)
-        return (None if found[0] is None else self._codec.value_at(stored, found[0]), found[1])
+        try:
+            return (None if found[0] is None else self._codec.value_at(stored, found[0]), found[1])
+        except NotesNeeded:
+            return await with_notes(
+                lambda: (None if found[0] is None else self._codec.value_at(stored, found[0]), found[1])
+            )
 
     async def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> None:
         """Delete all these keys, or none. They need not exist."""
@@ -385,11 +405,15 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> Done:
         """Store `value` under `key` at the commit. The transaction itself sees it at once."""
+        if "family" in options:
+            return self._chosen_by(options).put(key, value, **options)
         self._writes.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return DONE
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> Done:
         """Store all pairs at the commit."""
+        if "family" in options:
+            return self._chosen_by(options).put_many(pairs, **options)
         self._writes.put_many(self._pairs(pairs, options), **options)
         return DONE
 

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from nokv.api.encodings import NotesNeeded
 from nokv.api.types import Timeout
 
 
@@ -123,13 +124,14 @@ class AsyncTypedWatcher[K, V](_Decoding[K, V]):
         """`check` is awaited before each change, and raises if the prefix is refused."""
         super().__init__(raw, codec)
         self._check = check
+        self._undecoded: Change | None = None  # it has waited for the family's notes, and that wait has failed
 
     async def poll(self, timeout_s: Timeout = 0) -> TypedChange[K, V] | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`."""
         if self._check is not None:
             await self._check()
-        change = await self.raw.poll(timeout_s)
-        return None if change is None else self._decoded(change)
+        change = self._undecoded or await self.raw.poll(timeout_s)
+        return None if change is None else await self._decoded_with_notes(change)
 
     def __aiter__(self) -> Self:
         return self
@@ -137,7 +139,16 @@ class AsyncTypedWatcher[K, V](_Decoding[K, V]):
     async def __anext__(self) -> TypedChange[K, V]:
         if self._check is not None:
             await self._check()
-        return self._decoded(await anext(self.raw))
+        return await self._decoded_with_notes(self._undecoded or await anext(self.raw))
+
+    async def _decoded_with_notes(self, change: Change) -> TypedChange[K, V]:
+        while True:
+            self._undecoded = None
+            try:
+                return self._decoded(change)
+            except NotesNeeded as need:
+                self._undecoded = change
+                await need.load()
 
     async def __aenter__(self) -> Self:
         await self.raw.__aenter__()

@@ -27,6 +27,7 @@ class Codec(NamedTuple):
     decode: Callable[[bytes], Any]
     encode_bound: Callable[[Any], bytes] | None = None  # keys only: it also takes the beginning of a key
     find_times: Callable[[bytes], list[int]] | None = None  # keys with datetimes only: their offsets in a bound
+    encoding: str = "other"  # one of ENCODINGS in encodings.py
     is_record: bool = False  # values only: it writes JSON by the annotations of a class
 
 
@@ -38,7 +39,7 @@ def key_codec(kind: Any) -> Codec:
 
     # A single float, date or the like is stored as a tuple of one part.
     if (single := parts_of((kind,))) is not None:
-        return Codec(single.encode_single, single.decode_single, None, _time_finder(single))
+        return Codec(single.encode_single, single.decode_single, None, _time_finder(single), "parts")
 
     # `tuple[str, int]` and a NamedTuple with such fields store the same bytes as `(str, int)`.
     if (parts := parts_of(tuple(tuple_items(kind).values()))) is not None:
@@ -144,7 +145,7 @@ def value_codec(kind: Any) -> Codec:
 
         if (functions := record_codec(kind)) is not None:
             encode, decode = functions
-            return Codec(encode, decode, is_record=True)
+            return Codec(encode, decode, encoding="json", is_record=True)
     raise UsageError(
         f"{kind!r} is not a codec of values",
         hint=f"str, bytes, int, numpy.ndarray, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
@@ -154,11 +155,11 @@ def value_codec(kind: Any) -> Codec:
 def _common_codec(kind: Any) -> Codec | None:
     """Return the codec of a kind that keys and values may both have, or None."""
     if kind is bytes:
-        return Codec(_same, bytes)
+        return Codec(_same, bytes, encoding="any")
     if kind is str:
-        return Codec(encode_text, bytes.decode)
+        return Codec(encode_text, bytes.decode, encoding="str")
     if kind is int:
-        return Codec(encode_int, decode_int)
+        return Codec(encode_int, decode_int, encoding="int")
     if isinstance(kind, tuple):
         return _tuple_codec(tuple(map(without_alias, kind)))
     if callable(getattr(kind, "dumps", None)) and callable(getattr(kind, "loads", None)):
@@ -167,7 +168,7 @@ def _common_codec(kind: Any) -> Codec | None:
             data = kind.dumps(value)
             return data.encode() if isinstance(data, str) else data
 
-        return Codec(dump, kind.loads)
+        return Codec(dump, kind.loads, encoding="json" if kind is sys.modules.get("json") else "other")
     return None
 
 
@@ -185,7 +186,7 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
 
 
 def _composite_codec(parts: Parts) -> Codec:
-    return Codec(parts.encode, parts.decode, parts.encode_leading, _time_finder(parts))
+    return Codec(parts.encode, parts.decode, parts.encode_leading, _time_finder(parts), "parts")
 
 
 def _with_beginnings(plain: Codec) -> Codec:
@@ -206,7 +207,7 @@ def _without_lists(composite: Codec) -> Codec:
             raise TypeError("expected a tuple, not a list")
         return composite.encode(value)
 
-    return Codec(encode, composite.decode)
+    return Codec(encode, composite.decode, encoding=composite.encoding)
 
 
 def _or_plain_bytes(composite: Codec) -> Codec:
@@ -229,7 +230,7 @@ def _or_plain_bytes(composite: Codec) -> Codec:
             raise ValueError("these bytes are the encoding of a tuple, and would come back as one; use the type bytes")
         return data
 
-    return Codec(encode, decode, either(composite.encode_bound))
+    return Codec(encode, decode, either(composite.encode_bound), encoding="any")
 
 
 def _same(value: Any) -> bytes:

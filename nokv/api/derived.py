@@ -10,6 +10,7 @@ from types import CoroutineType
 from typing import Any, NoReturn, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
+from nokv.api.encodings import NotesNeeded
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
@@ -229,11 +230,16 @@ class AsyncTransactionMethods:
         family: FamilyLike = None,
     ) -> T:
         """Apply a `Change`. The time to live is for a key that did not exist."""
+        asked = key
         if key is None:
             key, stored = await self._first_pair(family)
         else:
             stored = self._latest(key, await self.get(key, family=family), family)
-        value, result = change(key, stored)
+        try:
+            value, result = change(key, stored)
+        except NotesNeeded as need:
+            await need.load()
+            return cast(T, await self._modify(asked, change, ttl=ttl, ttl_ms=ttl_ms, family=family))
         expiry = None
         if stored is not None and value is not None and value is not stored:
             expiry = await self._expiry_of(key, family)

@@ -16,7 +16,7 @@ from nokv.api.index_views import IndexView
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
 from nokv.api.questions import Questions
 from nokv.api.types import UNREAD, Ttl
-from nokv.api.view import Leading, Range, View, updated_pairs
+from nokv.api.view import INT_BYTES, Leading, Range, View, updated_pairs
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
@@ -369,18 +369,23 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         `after` continues behind that key, such as the last one of a page.
         `values=False` yields only keys, and `keys=False` only values.
         `fields` yields one field of each record, or a tuple of several, in its place."""
+        view = self._chosen_by(options) if "family" in options else self
         passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
-        return self._scan(start, end, prefix, after, fields, passed)
+        return view._scan(start, end, prefix, after, fields, passed)
 
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
+        if "family" in options:
+            return self._chosen_by(options).put(key, value, **options)
         found: int | None = self._writes.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return found
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none."""
+        if "family" in options:
+            return self._chosen_by(options).put_many(pairs, **options)
         self._writes.put_many(self._pairs(pairs, options), **options)
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
@@ -402,6 +407,11 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        if "family" in options:
+            return self._chosen_by(options).increment(key, by, **options)
+        # Bytes that only look like an int must be refused before the family is noted to have ints.
+        if self._codec.must_note and len(self.raw.get(self.key_bytes(key), b"")) == INT_BYTES:
+            self.get(key)
         found: V = self.raw.increment(self._codec.key_bytes(key), self._addition(by), **options)
         return found
 

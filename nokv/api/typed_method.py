@@ -139,7 +139,7 @@ def _typed_method(view_class: Callable[[], Any]) -> Any:
         of functions (encode, decode)."""
         from nokv.api.view_codecs import codecs_for
 
-        return view_class()(self, codecs_for(key, value))
+        return view_class()(self, codecs_for(self, key, value))
 
     return typed
 

@@ -7,6 +7,7 @@ the result. Handles are classes of higher layers. Each states its `_kind`, which
     _for_class(known)       a twin of the handle, whose puts keep the stored fields that a class lacks
     _modify(key, change)    applies a `Change` atomically (derived.py)
     _scan_index(query)      begins the scan of an index
+    _notes()                the encodings that views have written to the family, or None (encodings.py)
     _part_for(family)       a snapshot's view of a family, which must have the version that the handle has declared
 
 `typed.py` adds the blocking methods, and `async_typed.py` those of asyncio.
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from nokv.api.zones import ZoneCheck
 
 
+INT_BYTES = 8
 Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
 
@@ -88,21 +90,22 @@ class View[K, V]:
 
     def value_bytes(self, value: V) -> bytes:
         """Encode a value. Raise UsageError if the codec does not accept it."""
-        return self._codec.value_bytes(value)
+        return self._codecs.unguarded.value_bytes(value)
 
     def _addition(self, by: object) -> Addition:
         """Return an increment that reads and writes its counter with the codec of the values."""
         codec, (_, kind) = self._codec, self._codecs.kinds
+        codec.note()  # A store of a cluster may add without this codec.
         known = CounterFormat.INT64 if without_alias(kind) is int else None
         return Addition(by, codec.value_at, lambda total: as_bytes(codec.value_bytes(total), "value"), known)
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise SchemaMismatch if the codec does not accept it."""
-        return self._codec.value_at(None, data)
+        return cast(V, self._codecs.unguarded.value_at(None, data))
 
     def pair_of(self, pair: tuple[bytes, bytes]) -> tuple[K, V]:
         """Decode a key and its value."""
-        return self._codec.pair_of(pair)
+        return self._codecs.unguarded.pair_of(pair)
 
     def _pairs(
         self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], options: Mapping[str, object]
@@ -158,14 +161,18 @@ class View[K, V]:
 
     def _keeping(self, default: Any, *, encodes_now: bool) -> Change[V]:
         """With asyncio the default is encoded at the call, because other tasks may change it later."""
-        encoded: bytes | None = None
+        encoded: bytes | UsageError | None = None
         if encodes_now:
-            with contextlib.suppress(UsageError):  # A default that cannot be stored matters only for a missing key.
+            try:
                 encoded = copied(self._codec.value_bytes(default))
+            except UsageError as error:  # A default that cannot be stored matters only for a missing key.
+                encoded = error
 
         def keep(stored: bytes, data: bytes | None) -> tuple[bytes, V]:
             if data is not None:
                 return data, self._codec.value_at(stored, data)
+            if isinstance(encoded, UsageError):
+                raise encoded
             return self._codec.value_bytes(default) if encoded is None else encoded, default
 
         return keep
@@ -238,7 +245,12 @@ class View[K, V]:
 
     def _beside(self, handle: Any) -> Self:
         """Return a view of another family with the same types."""
-        return type(self)(handle, codecs_for(*self._codecs.kinds))
+        return type(self)(handle, codecs_for(handle, *self._codecs.kinds))
+
+    def _chosen_by(self, options: Any) -> Self:
+        """Take the option `family` out of those of a transaction's call, and return the view of that family."""
+        family = options.pop("family")
+        return self if type(self.raw) is TransactionFamily else self._beside(TransactionFamily(self.raw, family))
 
     def _whole(self) -> Any:
         """Return the handle that has the other families."""

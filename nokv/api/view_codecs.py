@@ -8,12 +8,16 @@ from nokv._ext.typed.rows import RowCodec
 from nokv.api.aliases import without_alias
 from nokv.api.arguments import copied
 from nokv.api.codecs import key_codec, value_codec
+from nokv.api.encodings import Guard, Note, Notes
 from nokv.api.refusals import Refusals
 
 if TYPE_CHECKING:
     from nokv._ext.typed.kinds import Kind
     from nokv.api.schema.reading import FieldReads
     from nokv.api.zones import ZoneRule
+
+NOTED_MAX = 32
+"""A family keeps the codecs of this many kinds of views."""
 
 
 class Codecs:
@@ -36,12 +40,29 @@ class Codecs:
                 values = values._replace(
                     decode=decoder_for(self.known, values.decode, is_declared=key_fields is not None)
                 )
-        self.rows: RowCodec[Any, Any] = RowCodec(keys, values, Refusals(keys.decode, without_alias(value)), copied)
+        self._parts = keys, values, Refusals(keys.decode, without_alias(value)), copied
+        self.unguarded: RowCodec[Any, Any] = RowCodec(*self._parts)
+        self.rows = self.unguarded
         self.zones: ZoneRule | None = None
         if keys.find_times is not None:
             from nokv.api import zones
 
             self.zones = zones.ZoneRule(keys.find_times, keys.decode)
+
+    def noted_in(self, notes: Notes | None) -> Codecs:
+        """Return the same codecs for one family, whose notes on encodings they keep and obey."""
+        if notes is None:
+            return self
+        found: Codecs | None = notes.codecs.get(self)
+        if found is None:
+            if len(notes.codecs) >= NOTED_MAX:
+                notes.codecs.clear()
+            keys, values, *_ = self._parts
+            found = notes.codecs[self] = object.__new__(Codecs)
+            vars(found).update(
+                vars(self), rows=RowCodec(*self._parts, Guard(notes, Note(keys.encoding, values.encoding)))
+            )
+        return found
 
     @functools.cached_property
     def reads(self) -> FieldReads:
@@ -50,16 +71,17 @@ class Codecs:
         from nokv.api.schema.reading import FieldReads
 
         key, value = self.kinds
-        return FieldReads(Schema(key_layout(key), value_layout(value), self._key_fields), self.rows)
+        return FieldReads(Schema(key_layout(key), value_layout(value), self._key_fields), self.unguarded)
 
 
-_codecs_in_use: weakref.WeakValueDictionary[tuple[int, int], Codecs] = weakref.WeakValueDictionary()
+_codecs_in_use: weakref.WeakValueDictionary[object, Codecs] = weakref.WeakValueDictionary()
 """By the ids of the two types, which each entry keeps alive. A view in a transaction thus finds those of its origin."""
 
 
-def codecs_for(key: Any, value: Any) -> Codecs:
-    """Return the codecs of `typed(key=key, value=value)`."""
-    codecs = _codecs_in_use.get((id(key), id(value)))
+def codecs_for(handle: Any, key: Any, value: Any) -> Codecs:
+    """Return the codecs of `handle.typed(key=key, value=value)`."""
+    ids = (tuple(map(id, key)) if type(key) is tuple else id(key)), id(value)  # A tuple is often made for one call.
+    codecs = _codecs_in_use.get(ids)
     if codecs is None:
-        codecs = _codecs_in_use[id(key), id(value)] = Codecs(key, value)
-    return codecs
+        codecs = _codecs_in_use[ids] = Codecs(key, value)
+    return codecs.noted_in(handle._notes())

@@ -625,6 +625,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         check_write(self.backend)
         await fix_read_points(self.backend)
         await self.backend.drop_family(name, deadline)
+        self.backend.notes.pop(name, None)
 
     # -- declarations (nokv/api/schema/procedures.py calls the private methods) ---------------------------------------
     declare = async_declare

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import count
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Isolation, Range, Timeout
@@ -182,6 +182,8 @@ class Backend(ABC):
         """The functions that end the background tasks of watchers."""
         self.family_names: dict[int, str] = {}
         """The names of the families that this client has looked up, by id."""
+        self.notes: dict[str | int, Any] = {}
+        """The objects of `encodings.py`, by the id or the name of their family."""
         self.first_rows: dict[tuple[int, bool], int] = {}
         """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `txn/pages.py`."""
         self.task_turns, self.thread_turns = WaitingQueue(partial(_loop_time, deadlines)), WaitingQueue(time.monotonic)

@@ -86,6 +86,9 @@ class Wrapper:
     def _kind(self) -> str:
         return cast(str, self._inner._kind)
 
+    def _notes(self, *family: FamilyLike) -> Any:
+        return self._inner._notes(*family, wait=_wait_on_shared_loop)
+
     def _here[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result.
 
@@ -98,6 +101,11 @@ class Wrapper:
             call.close()
             raise
         return thread.start_here(call) if self._inner.backend.deadlines.calls_begin_off_loop else thread.run(call)
+
+
+def _wait_on_shared_loop[T](call: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine for an object that must not keep its client from being garbage collected."""
+    return LoopThread.shared().run(call)
 
 
 def blocking[**P, T](

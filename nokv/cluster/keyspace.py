@@ -44,6 +44,7 @@ def family_prefix(family_id: int) -> bytes:
 _ESCAPED = family_prefix(0)
 AREA_START = CATALOG_KEY = family_prefix(1)
 HISTORY_KEY = CATALOG_KEY + b"history"  # identifies the promoted directory (docs/internals/formats/history.md)
+NOTES_PREFIX = CATALOG_KEY + b"types-"  # the encodings that views have written (docs/internals/formats/typed.md)
 AREA_END = RESERVED[:-1] + bytes((RESERVED[-1] + 1,))  # the first key above all that begin with RESERVED
 
 

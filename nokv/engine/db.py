@@ -39,7 +39,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -60,6 +60,7 @@ from nokv.engine.access import Access, is_held
 from nokv.engine.claims import Claims, TaskWrite
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
+from nokv.engine.encodings import Notebook
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
@@ -523,6 +524,10 @@ class DB(Core, DirectoryMapping):
                 return handle
             mark_dropped(self._family_handles, self._versions.families)
 
+    @cached_property
+    def _notebook(self) -> Notebook:
+        return Notebook(self)
+
     def _twin_of(self, family: Family, known: Kind | None, version: int) -> Family:
         """Return the handle of `Family._for_class`. It is registered like the family's own, so that it ends with
         that."""
@@ -624,6 +629,7 @@ class DB(Core, DirectoryMapping):
             raise NotSupported(f"{self.path} is {self.mode}: its families belong to the cluster")
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._drop_family, name))
+        self._notebook.forget(name)
 
     def _drop_family(self, name: str) -> None:
         """Delete the keys first and the name second, so that a crash cannot leave keys under a free id."""
@@ -988,7 +994,7 @@ class DB(Core, DirectoryMapping):
     def snapshot(self) -> Snapshot:
         """Return a view of the present state. Close it, because it keeps overwritten values alive."""
         snapshot = Snapshot(self._fresh())
-        snapshot._home = self._home
+        snapshot._home, snapshot._notebook = self._home, self._notebook
         return snapshot
 
     def _fresh(self) -> Store:

@@ -35,7 +35,9 @@ from nokv.errors import NotFound
 if TYPE_CHECKING:
     from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv.api.encodings import Notes
     from nokv.api.protocols import Watcher
+    from nokv.engine.encodings import Notebook
     from nokv.env.ports import Buffer
 
 
@@ -197,6 +199,10 @@ class DirectoryMapping(StoredMapping):
         db, family = self._place()
         return run(db, step, (family,), None, sync)  # no limit, because after each conflict a writer has made progress
 
+    def _notes(self) -> Notes:
+        db, family = self._place()
+        return cast("Notes", db._notebook.of("plain" if family is None else family.name))
+
     def _for_class(self, known: Kind | None, version: int = 0) -> Family:
         """Return a twin whose puts keep the fields that the class `known` lacks, and that ends after this `version`."""
         db, family = self._place()
@@ -356,6 +362,10 @@ class SnapshotFamily(compiled.SnapshotFamily, ReadMapping):
     __slots__ = ()
     _kind = "snapshot"
 
+    def _notes(self) -> Notes | None:
+        """A family that the snapshot has found by its id is read without notes."""
+        return cast(Snapshot, self._snapshot)._notebook.of(self.name) if isinstance(self.name, str) else None
+
     def _scan_index(self, query: IndexQuery) -> Any:
         return _declarations().scan_snapshot(self._snapshot, self, query)
 
@@ -368,9 +378,13 @@ class SnapshotFamily(compiled.SnapshotFamily, ReadMapping):
 class Snapshot(compiled.Snapshot, ReadMapping):
     """A read-only view that later writes do not change. A `with` block closes it; then reads raise Closed."""
 
-    __slots__ = ("_home",)
+    __slots__ = ("_home", "_notebook")
     _home: frozenset[str]
+    _notebook: Notebook
     _kind = "snapshot"
+
+    def _notes(self) -> Notes:
+        return self._notebook.of("plain")
 
     def _part_for(self, family: Family) -> SnapshotFamily:
         """Like `family`, but raise SchemaMismatch if the snapshot has another version than the handle has declared."""

@@ -94,6 +94,12 @@ class Transaction(TransactionCore, TransactionMethods):
         """Store a new value for a key that has been read, and keep its expiry."""
         self.put(key, value, expires_at_ms=self._expires_at_ms(key, family), family=family)
 
+    def _notes(self, family: FamilyLike = None) -> Any:
+        name = "plain" if family is None else getattr(family, "name", family)
+        if not isinstance(name, str):
+            name = next((each for each, number in self._db.families().items() if number == name), None)
+        return None if name is None else self._db._notebook.of(name)
+
     def _scan_index(self, query: IndexQuery, *, family: FamilyLike) -> Any:
         from nokv.engine.declarations import scan_transaction
 

@@ -278,8 +278,9 @@ def _typed_scan(method: Method, *, awaited: bool) -> list[str]:
     doc += '`fields` yields one field of each record, or a tuple of several, in its place."""'
     body = [
         *doc.splitlines(),
+        'view = self._chosen_by(options) if "family" in options else self',
         "passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)",
-        "return self._scan(start, end, prefix, after, fields, passed)",
+        "return view._scan(start, end, prefix, after, fields, passed)",
     ]
     whole_head = signature("bool = True", "bool = True", "Names | None = None", "Any")
     return [*lines, whole_head, *(f"    {line}".rstrip() for line in body), ""]
@@ -303,9 +304,27 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
         result = _decoded(ast.parse(method.returns, mode="eval").body, "found", "stored" if keys else "None")
         if "stored" in result:
             body = [f"stored = {keys}", f"found = {call.replace(keys, 'stored')}", f"return {result}"]
+            if awaited:
+                body[-1:] = [
+                    "try:",
+                    f"    {body[-1]}",
+                    "except NotesNeeded:",
+                    f"    return await with_notes(lambda: {result})",
+                ]
         else:
             body = _returning(call, method) if result == "found" else [f"found = {call}", f"return {result}"]
             body = [line.replace("found: Sum", "found: V") for line in body]
+    if method.name == "increment":
+        stored = "await " * awaited + 'self.raw.get(self.key_bytes(key), b"")'
+        body = [
+            "# Bytes that only look like an int must be refused before the family is noted to have ints.",
+            f"if self._codec.must_note and len({stored}) == INT_BYTES:",
+            f"    {'await ' * awaited}self.get(key)",
+            *body,
+        ]
+    if method.name in ("put", "put_many", "increment"):  # Each family has its own notes on encodings.
+        again = _call(f"self._chosen_by(options).{method.name}", _arguments(method.whole, _unchanged))
+        body = ['if "family" in options:', f"    return {'await ' * awaited}{again}", *body]
 
     def retype(head: str) -> str:
         return _typed_types(head if returns is None else f"{head.rpartition(' -> ')[0]} -> {returns}:")

@@ -5,16 +5,34 @@ program's own codec, and to explain why a codec has refused something (nokv/api/
 """
 
 cimport cython
-from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.unicode cimport PyUnicode_AsUTF8String
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memchr
 
 from operator import index
 
 REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)       # with these, a codec refuses a key or a value
 
 cdef uint64_t INT_OFFSET = 1ULL << 63       # added to a signed integer, so that its bytes sort as the numbers do
+
+cdef enum Doubt:
+    NO_DOUBT
+    MAY_BE_NO_INT
+    MAY_BE_NO_TEXT
+
+cdef dict DOUBTS = {"int": MAY_BE_NO_INT, "str": MAY_BE_NO_TEXT}
+
+
+cdef inline bint is_doubtful(Doubt doubt, object data) noexcept:
+    """Return True for an int beyond 2**56 in size, and for a text with a zero byte, which ends the texts in a tuple."""
+    if type(data) is not bytes:
+        return False
+    cdef const uint8_t* start = <const uint8_t*>PyBytes_AS_STRING(data)
+    if doubt == MAY_BE_NO_INT:
+        return PyBytes_GET_SIZE(data) == 8 and start[0] != 0x7f and start[0] != 0x80
+    return memchr(start, 0, PyBytes_GET_SIZE(data)) != NULL
 
 
 @cython.final
@@ -23,11 +41,17 @@ cdef class RowCodec:
 
     `refusals` has three methods. `encode_again(encode, item, what, error)` gets an item that a codec has refused, and
     returns its bytes or raises. `undecodable_key` and `undecodable_value` return the error for stored data.
-    `copy` returns the bytes of a buffer, which its owner may change afterwards."""
+    `copy` returns the bytes of a buffer, which its owner may change afterwards. A `guard` has the notes on the encodings of one
+    family (nokv/api/encodings.py)."""
 
-    cdef object encode_key, decode_key, encode_bound, encode_value, decode_value, refusals, copy
+    cdef object encode_key, decode_key, encode_bound, encode_value, decode_value, refusals, copy, guard
+    cdef Doubt key_doubt, value_doubt
+    cdef readonly bint must_note        # the guard has not been told of a write yet
 
-    def __cinit__(self, key, value, refusals, copy):
+    def __cinit__(self, key, value, refusals, copy, guard=None):
+        if guard is not None:
+            self.guard, self.must_note = guard, True
+            self.key_doubt, self.value_doubt = DOUBTS.get(key.encoding, NO_DOUBT), DOUBTS.get(value.encoding, NO_DOUBT)
         self.encode_key, self.decode_key, self.encode_bound = key.encode, key.decode, key.encode_bound or key.encode
         self.encode_value, self.decode_value = value.encode, value.decode
         self.refusals, self.copy = refusals, copy
@@ -47,7 +71,16 @@ cdef class RowCodec:
 
     cpdef value_bytes(self, value):
         """Encode a value. Raise UsageError if the codec does not accept it."""
-        return self.encoded(self.encode_value, value, "value")
+        data = self.encoded(self.encode_value, value, "value")
+        if self.must_note:
+            self.note()
+        return data
+
+    cpdef note(self):
+        """Note that the family is about to be written with these codecs."""
+        if self.must_note:
+            self.guard.note()
+            self.must_note, self.key_doubt, self.value_doubt = False, NO_DOUBT, NO_DOUBT
 
     def bound_bytes(self, bound):
         """Encode a bound or a prefix of a range, which may have only the first parts of a composite key, or be None."""
@@ -65,6 +98,8 @@ cdef class RowCodec:
     cpdef key_of(self, data):
         """Decode a key."""
         try:
+            if self.key_doubt and is_doubtful(self.key_doubt, data) and self.guard.allows("key", data):
+                self.key_doubt = NO_DOUBT
             return self.decode_key(data)
         except (TypeError, ValueError) as error:
             raise self.refusals.undecodable_key(data, error) from error
@@ -72,6 +107,8 @@ cdef class RowCodec:
     cpdef value_at(self, key, data):
         """Decode a value. `key` is its stored key, which an error names, or None if that is unknown."""
         try:
+            if self.value_doubt and is_doubtful(self.value_doubt, data) and self.guard.allows("value", data):
+                self.value_doubt = NO_DOUBT
             return self.decode_value(data)
         except (TypeError, ValueError) as error:
             raise self.refusals.undecodable_value(key, data, error) from error

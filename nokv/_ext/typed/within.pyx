@@ -107,6 +107,9 @@ cdef class TransactionFamily:
     def _scan_index(self, query, **options):
         return self.whole._scan_index(query, **self.passed(options))
 
+    def _notes(self):
+        return self.whole._notes(self.family)
+
     def _checked_scan(self, begin):
         return begin(self)
 

@@ -13,6 +13,7 @@ from nokv.api.hidden import RECORDS_FAMILY
 from nokv.errors import NotFound, NotSupported
 
 if TYPE_CHECKING:
+    from nokv.api.encodings import Note
     from nokv.api.types import Row
 
 Pair = tuple[bytes, bytes]
@@ -106,6 +107,10 @@ class BulkRows(ABC):
     @abstractmethod
     def call[T](self, procedure: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Run a procedure of `nokv.api.schema` on the whole database or client, and return its result."""
+
+    @abstractmethod
+    def note(self, encodings: Note) -> None:
+        """Note that the next rows have these encodings, so that a typed view does not take them for others."""
 
     def bypass_log(self) -> None:  # noqa: B027  (only a directory has a log to bypass)
         """Let `put_many` write to the tables alone, which is faster. Watchers and backup followers would miss that."""

@@ -10,11 +10,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from nokv.api.encodings import Note
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.transfer.bulk import BulkRows, Pair, is_full, pages_of
 from nokv.client.aio import AsyncClusterClient, AsyncClusterFamily
 from nokv.client.arguments import check_sizes, check_step_sizes, key_range
 from nokv.client.backend import Commit, Scan
+from nokv.client.encodings import notes_of
 from nokv.client.engines.base import EngineBackend
 from nokv.client.family_writes import FamilyWrites
 from nokv.client.hold import Hold
@@ -64,6 +66,10 @@ class ClusterRows(BulkRows):
 
     def delete_many(self, keys: Sequence[bytes]) -> None:
         self._run(self.inner.delete_many(keys))
+
+    def note(self, encodings: Note) -> None:
+        if (notes := notes_of(self.inner._backend, self.inner._space, self._run)) is not None:
+            notes.add(encodings)
 
     def sync(self) -> None:
         """Do nothing, because every write was durable when it returned."""

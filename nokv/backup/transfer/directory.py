@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import nokv
 from nokv._ext.text.pages import lasting_pairs, page_bytes, without_expiry
 from nokv.api.arguments import scan_range
+from nokv.api.encodings import Note
 from nokv.backup.transfer.bulk import BulkRows, PackedPage, Pair, pages_of
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN_NAME
 from nokv.engine.server_api import may_expire, new_batch
@@ -64,6 +65,9 @@ class DirectoryRows(BulkRows):
         with self._db.write_batch() as batch:
             for key in keys:
                 batch.delete(key, self._family)
+
+    def note(self, encodings: Note) -> None:
+        self._data._notes().add(encodings)
 
     def sync(self) -> None:
         self._db.sync()

@@ -68,7 +68,9 @@ class KeyColumns:
             kinds.append(int)
         self.is_text = kinds == [str]
         """True if the key is the text of one column."""
-        self._encode = key_codec(tuple(kinds) if len(kinds) > 1 else kinds[0]).encode
+        codec = key_codec(tuple(kinds) if len(kinds) > 1 else kinds[0])
+        self.encoding = codec.encoding
+        self._encode = codec.encode
         self._numbered = numbered
         self._rows = 0  # the number of rows so far
 

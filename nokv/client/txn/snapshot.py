@@ -24,6 +24,7 @@ from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
 if TYPE_CHECKING:
     from nokv._ext.typed.entries import IndexQuery
+    from nokv.api.encodings import Notes
 
 READ_AT_ONCE = 32_768
 """A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
@@ -77,6 +78,11 @@ class AsyncReads:
             self.backend, IndexRead(cast(Keyspace, self._space), self._version, query, timeout_s, follower), point
         )
         return AsyncClusterScan(pages, pages.rows())
+
+    def _notes(self, wait: Any = None) -> Notes | None:
+        from nokv.client.encodings import notes_of
+
+        return notes_of(self.backend, self._space, wait)
 
     def _checked_scan[T](self, begin: Callable[[Any], T]) -> T:
         return begin(self)

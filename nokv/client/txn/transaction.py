@@ -54,6 +54,7 @@ from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Over
 if TYPE_CHECKING:
     from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv.api.encodings import Notes
     from nokv.api.zones import ZoneCheck
     from nokv.client.txn.keeping import Written
 
@@ -360,6 +361,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             self.backend, IndexRead(space, version, query, self._timeout_s, False, self._reads, own), point
         )
         return AsyncClusterScan(pages, self._walk(pages.rows(), None))
+
+    def _notes(self, family: FamilyLike = None, wait: Any = None) -> Notes | None:
+        from nokv.client.encodings import notes_of
+
+        return notes_of(self.backend, family_of(self.backend, family), wait)
 
     def _checked_scan[T](self, begin: Callable[[Any], T]) -> T:
         return begin(self)

@@ -18,6 +18,7 @@ from nokv.engine.directory.contents import (
 )
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
+from nokv.engine.encodings import is_note_file
 from nokv.engine.keyversions import origin_number
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.sst.table import table_name, table_number
@@ -74,13 +75,15 @@ def remove_database(files: Files, path: str, *, by_name: bool = False) -> None:
 
 
 def is_ours(name: str) -> bool:
-    """Return True for the name of a table, a value file, a manifest or an origin file (see keyversions.py)."""
-    return any(parse(name) is not None for parse in (table_number, value_number, manifest_number, origin_number))
+    """Return True for the name of a table, a value file, a manifest, an origin (keyversions.py) or a note."""
+    return is_note_file(name) or any(
+        parse(name) is not None for parse in (table_number, value_number, manifest_number, origin_number)
+    )
 
 
 def _is_own(files: Files, path: str, name: str) -> bool:
-    """Return True if the content of a file shows that it is ours. The lock file and an origin are empty."""
-    if name == LOCK_FILE or origin_number(name) is not None:
+    """Return True if the content of a file shows that it is ours. The lock file, an origin and a note are empty."""
+    if name == LOCK_FILE or origin_number(name) is not None or is_note_file(name):
         return read_part(files, f"{path}/{name}", start=0, size=1) == b""
     return is_own(files, f"{path}/{name}")
 

@@ -53,7 +53,7 @@ def test_a_new_method_reaches_every_form(monkeypatch, tmp_path):
     exec(sources["nokv/api/typed.py"], module)  # noqa: S102
     monkeypatch.setattr(nokv.DB, "first", lambda db: next(db.scan()), raising=False)
     with nokv.open(tmp_path) as db:
-        view = module["Typed"](db, codecs_for((str, int), float))
+        view = module["Typed"](db, codecs_for(db, (str, int), float))
         view.put_many({("a", 2): 0.5, ("a", -1): 1.5})
         assert view.first() == (("a", -1), 1.5)
 

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 import click
 
 from nokv._ext.text.pages import without_expiry
+from nokv.api.encodings import UNKNOWN, Note, encoding_of_bytes
 from nokv.api.literal import format_literal
 from nokv.backup.opening import require_readable
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
@@ -33,6 +34,7 @@ from nokv.backup.transfer.bulk import BulkRows, pages_of
 from nokv.backup.transfer.destination import promised_format
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
 from nokv.backup.transfer.foreign import foreign_kind, open_foreign
+from nokv.backup.transfer.key_columns import KeyColumns
 from nokv.backup.transfer.odd_rows import OddRows
 from nokv.backup.transfer.partitions import (
     PARQUET_MAGIC,
@@ -231,7 +233,9 @@ class _Extent(NamedTuple):
 class _Loader:
     """Stores batches of rows in order, and counts the rows stored."""
 
-    def __init__(self, db: BulkRows | _DryRun) -> None:
+    def __init__(self, db: BulkRows | _DryRun, keys: KeyColumns | None = None) -> None:
+        self._keys = keys
+        self._noted: set[Note] = set()
         self.rows = 0
         self.expired = 0
         self.is_dry_run = isinstance(db, _DryRun)
@@ -240,11 +244,24 @@ class _Loader:
     def store(self, batches: Iterable[list[Row]], extent: _Extent) -> None:
         with ProgressLine() as line:
             for batch in filter(None, batches):
+                self._note(batch)
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
                 self.expired += sum(expiry_ms <= now_ms for expiry_ms in filter(None, map(itemgetter(2), batch)))
                 extent.show(line, "checked" if self.is_dry_run else "imported", self.rows)
+
+    def _note(self, batch: list[Row]) -> None:
+        """Note the encodings of the rows. Without key columns, a file may hold any bytes."""
+        if isinstance(self._db, _DryRun) or UNKNOWN in self._noted:
+            return
+        if self._keys is not None:
+            encodings = Note(self._keys.encoding, "json")
+        else:
+            encodings = Note(*(encoding_of_bytes(map(itemgetter(part), batch)) for part in (0, 1)))
+        if encodings not in self._noted:
+            self._db.note(encodings)
+            self._noted.add(encodings)
 
     def so_far(self) -> str:
         """Describe what an import that ends now has stored."""
@@ -493,7 +510,7 @@ def _import_file(
 ) -> tuple[int, str]:
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
     file, layout = source.path, source.layout
-    loader = _Loader(db)
+    loader = _Loader(db, layout.keys())
     odd_rows = OddRows()
     with _opened(source) as extent:
         try:
