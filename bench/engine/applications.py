@@ -1,8 +1,8 @@
 """Compare the guide's recipes with the same programs on SQLite: python -m bench.engine.applications [--size 10]
 
 The programs are a catalogue of 30,000 packages with two indexes, a queue of 10,000 jobs, and 300,000 readings of 100
-sensors. Both stores take and return the same Python objects. Neither syncs each write: SQLite has a write-ahead log and
-`synchronous=normal`. Each round begins with empty stores.
+sensors. Both stores take and return the same Python objects. Neither syncs each write: bench/harness/sqlite.py has the
+settings of SQLite. Each round begins with empty stores.
 """
 
 import contextlib
@@ -11,8 +11,6 @@ import json
 import multiprocessing
 import multiprocessing.pool
 import random
-import sqlite3
-import statistics
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -24,31 +22,12 @@ from uuid import UUID, uuid4
 import nokv
 from bench.harness import contest
 from bench.harness.contest import Contest, Step
+from bench.harness.sqlite import Sqlite
 
 PACKAGES, JOBS, MINUTES, SENSORS = 30_000, 10_000, 3000, 100
 PAGE = 50
 WORKERS = 4
 LEASE_S = 300
-
-
-class Sqlite:
-    """A program on SQLite."""
-
-    schema: str
-
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self.db = sqlite3.connect(path, isolation_level=None, timeout=60)
-        self.db.executescript(f"pragma journal_mode = wal; pragma synchronous = normal; {self.schema}")
-
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
-        self.db.execute("begin immediate")
-        yield
-        self.db.execute("commit")
-
-    def close(self) -> None:
-        self.db.close()
 
 
 class Nokv:
@@ -97,40 +76,23 @@ def make_packages(count: int) -> list[Package]:
 
 class NokvCatalogue(Nokv):
     def __init__(self, path: str) -> None:
-        super().__init__(path, families=["packages", "sections", "dependents"])
-        self.packages = self.db.family("packages").typed(key=str, value=Package)
-        self.sections = self.db.family("sections").typed(key=(str, str), value=bytes)
-        self.dependents = self.db.family("dependents").typed(key=(str, str), value=bytes)
+        super().__init__(path)
+        indexes = {"section": "section", "depends": "depends"}
+        self.packages = self.db.declare("packages", key="name", value=Package, indexes=indexes)
+        self.sections = self.packages.index("section")
+        self.dependents = self.packages.index("depends")
 
     def save(self, changed: list[Package]) -> None:
-        self.db.run(partial(self._save, changed))
-
-    def _save(self, changed: list[Package], txn: nokv.Transaction) -> None:
-        packages = self.packages.within(txn)
-        sections = self.sections.within(txn)
-        dependents = self.dependents.within(txn)
-        for package in changed:
-            name = package.name
-            if (before := packages.get(name)) is not None:
-                sections.delete((before.section, name))
-                for library in before.depends:
-                    dependents.delete((library, name))
-            packages[name] = package
-            sections[package.section, name] = b""
-            for library in package.depends:
-                dependents[library, name] = b""
+        self.packages.put_many({package.name: package for package in changed})
 
     def get(self, name: str) -> Package:
         return self.packages[name]
 
-    def page_after(self, last: Package) -> list[Any]:
-        with self.db.snapshot() as snapshot:
-            sections = self.sections.within(snapshot)
-            keys = sections.scan(prefix=(last.section,), after=(last.section, last.name), limit=PAGE, values=False)
-            return self.packages.within(snapshot).get_many([name for _, name in keys])
+    def page_after(self, last: Package) -> list[Package]:
+        return list(self.sections.scan(prefix=last.section, after=(last.section, last.name), limit=PAGE, keys=False))
 
     def count_dependents(self, library: str) -> int:
-        return self.dependents.count(prefix=(library,))
+        return self.dependents.count(prefix=library)
 
 
 class SqliteCatalogue(Sqlite):
@@ -186,6 +148,7 @@ def catalogue(packages: list[Package], store: NokvCatalogue | SqliteCatalogue) -
 class NokvQueue(Nokv):
     def __init__(self, path: str) -> None:
         super().__init__(path, shared=True)
+        self.helper_pid = self.db.stats()["shared"]["holder_pid"]
         self.jobs = self.db.typed(key=(datetime, UUID), value=str)
 
     def add(self, job: str) -> None:
@@ -269,8 +232,8 @@ class NokvSeries(Nokv):
     def between(self, start: datetime, end: datetime, sensor: str) -> list[tuple[datetime, float]]:
         return [(at, value) for (_, at), value in self.readings.scan((sensor, start), (sensor, end))]
 
-    def mean(self, sensor: str) -> float:
-        return statistics.fmean(self.readings.scan(prefix=(sensor,), keys=False))
+    def mean(self, sensor: str) -> float | None:
+        return self.readings.summary(prefix=(sensor,)).mean
 
 
 class SqliteSeries(Sqlite):
@@ -307,15 +270,14 @@ def series(batches: list[list[Reading]], store: NokvSeries | SqliteSeries) -> It
     yield Step("series: mean of a sensor", SENSORS, lambda: [round(store.mean(sensor), 6) for sensor in sensors])
 
 
-def measure(size: float, rounds: int) -> Contest:
-    found = Contest(["NoKV", "SQLite"])
+def measure(found: Contest, size: float, rounds: int) -> None:
     with multiprocessing.get_context("fork").Pool(WORKERS) as pool:  # first, so that the workers inherit no store
+        found.workers = [child.pid for child in multiprocessing.active_children() if child.pid]
         packages, readings = make_packages(int(PACKAGES * size)), make_readings(int(MINUTES * size))
         for _ in range(rounds):
             found.run(partial(catalogue, packages), [NokvCatalogue, SqliteCatalogue])
             found.run(partial(queue, int(JOBS * size), pool), [NokvQueue, SqliteQueue])
             found.run(partial(series, readings), [NokvSeries, SqliteSeries])
-    return found
 
 
 if __name__ == "__main__":

@@ -323,13 +323,11 @@ def program(loop: asyncio.AbstractEventLoop, rows: list[tuple[Key, Order]], stor
     yield awaited(loop, f"asyncio: scan of {ORDERS_PER_CUSTOMER}", store.async_scan, prefixes)
 
 
-def measure(size: float, rounds: int) -> Contest:
-    found = Contest(["NoKV", "LMDB", "SQLite"])
+def measure(found: Contest, size: float, rounds: int) -> None:
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         rows = make_orders(int(ORDERS * size))
         found.run(partial(program, loop, rows), [partial(Nokv, loop), Lmdb, Sqlite], repeats=rounds)
-    return found
 
 
 if __name__ == "__main__":
-    contest.main(__doc__, "interfaces", measure, rounds=5)
+    contest.main(__doc__, "interfaces", measure, rounds=5, stores=["NoKV", "LMDB", "SQLite"])
