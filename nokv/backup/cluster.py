@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.admin.core.admin import Admin
 from nokv.admin.core.system import connect_admin
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.bulk import directory_ids
 from nokv.backup.cluster_scans import KeyRange, Page, divide, read_ahead
 from nokv.backup.cluster_times import check_issued
@@ -55,8 +56,8 @@ def is_recovered(before: Sequence[Region], after: Sequence[Region]) -> bool:
 class ClusterReader:
     """Reads the rows of a cluster from one snapshot, which it keeps until it is closed.
 
-    `families` gives each family the id that it has in the rows, and `seen` is the digest of the rows so far. `seed`
-    is the directory from which the cluster has grown, if the promotion has recorded it."""
+    `families` gives each family the id that it has in the rows, and `seen` is the digest of the rows so far, without
+    the hidden ones. `seed` is the directory from which the cluster has grown, if the promotion has recorded it."""
 
     def __init__(self, coordinators: Sequence[str], *, at: int, timeout_s: float, tls_dir: str | None) -> None:
         """Take the snapshot at the timestamp `at`, or at the present one if that is 0."""
@@ -137,7 +138,8 @@ class ClusterReader:
         self.seen = ContentDigest()
         while (page := self._run(following())) is not None:
             name, rows = page
-            self.seen.add([(key, value) for key, value, _ in rows], name)
+            if name != RECORDS_FAMILY:
+                self.seen.add([(key, value) for key, value, _ in rows], name)
             yield self.families[name], rows
 
     def row(self, family: int, key: bytes) -> Row | None:

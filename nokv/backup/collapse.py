@@ -95,7 +95,7 @@ def _read_back(directory: str, expected: ContentDigest, progress: StageProgress 
     """Raise Corruption unless the directory holds the expected values. Those that expire are not compared."""
     copied = ContentDigest()
     with open_frozen(directory) as db:
-        for _ in copied.add_directory(db, db.families(), ALL_EXPIRED_MS):
+        for _ in copied.add_directory(db, db._stored_families(), ALL_EXPIRED_MS):
             if progress is not None:
                 progress("reading back", copied.bytes, expected.bytes)
     if copied.digest != expected.digest:

@@ -247,7 +247,7 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
         return found[0] if found else None
 
     def estimate() -> int:
-        return sum(DirectoryRows(db, name).estimate_bytes() for name in db.families() if name in families)
+        return sum(DirectoryRows(db, name).estimate_bytes() for name in db._stored_families() if name in families)
 
     return upload.add_rows(families, Source(pages, row), estimate)
 

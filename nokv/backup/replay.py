@@ -426,6 +426,7 @@ class _Writer:
             self.write()
 
     def write(self) -> None:
+        self._batch._as_is = True  # The source's changes include the entries of indexes.
         self._db.write(self._batch, sync=False, log=False)
         self._batch = WriteBatch()
 

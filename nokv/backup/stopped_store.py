@@ -16,6 +16,7 @@ from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
 from nokv.admin.promotion.inspect import open_for_reading
 from nokv.admin.promotion.original import has_original, open_original
 from nokv.admin.promotion.plan import family_in_use, named_families
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.bulk import directory_ids
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.backup.transfer.directory import DirectoryRows
@@ -66,7 +67,7 @@ class StoreReader:
     """
 
     def __init__(self, workdir: str, *, partial: bool = False) -> None:
-        self.seen = ContentDigest()  # of the rows that `pages` has yielded
+        self.seen = ContentDigest()  # of the rows that `pages` has yielded, without the hidden ones
         self._now_ms = time.time_ns() // 1_000_000
         self._pieces: list[_Piece] = []
         self._left_out: list[str] = []  # sentences for the user about keys that are missing or outdated
@@ -150,7 +151,8 @@ class StoreReader:
         """Yield family ids with some of their rows, in order."""
         for name, number in self.families.items():
             for page in self._family_pages(name):
-                self.seen.add([(key, value) for key, value, _ in page], name)
+                if name != RECORDS_FAMILY:
+                    self.seen.add([(key, value) for key, value, _ in page], name)
                 yield number, page
 
     def _family_pages(self, name: str) -> Iterator[list[Row]]:

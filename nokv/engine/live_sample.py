@@ -80,7 +80,7 @@ def sample_live(
     found: list[Sample] = []
     with db.snapshot() as snapshot:  # It keeps writers from replacing the entries of the memtables in place.
         view = db._view
-        bounds = [engine_bounds(db.families()[name], start, end) for name, start, end in ranges]
+        bounds = [engine_bounds(db._stored_families()[name], start, end) for name, start, end in ranges]
         tables = [_tables_between(view, low, high) for low, high in bounds]
 
         # 1. Share out the blocks by the guessed sizes of the ranges, and measure them.

@@ -7,7 +7,7 @@ Each kind of blocker has a name, so that a program can act on it:
   incompatible-mode     the mode file is damaged or from a newer version
   recovery-incoherent   the manifest, a table or the log cannot be recovered
   local-catalog         region records exist although the directory is standalone
-  incompatible-state    a family whose name a store needs for itself holds data
+  incompatible-state    a family whose name a store needs for itself holds data, or a declared one is left behind
   comparator            the keys have their own order (nokv.compat.plyvel), but a cluster orders them by their bytes
   oversized             a cluster could not read some keys or values
 
@@ -23,7 +23,9 @@ from nokv.admin.promotion.checkpoint import check_checkpoint_name
 from nokv.admin.promotion.inspect import open_for_reading
 from nokv.admin.promotion.oversize import check_sizes
 from nokv.admin.promotion.seed import check_seed_names
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID
+from nokv.cluster.raftstore.offline.bootstrap import declared_families
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, read_mode
@@ -111,12 +113,14 @@ def plan(
 
 
 def families_to_promote(db: DB, leave_behind: Sequence[str]) -> list[str]:
-    """Return the named families of an open directory that its cluster will serve."""
-    return [name for name in named_families(db) if name != ORDER_FAMILY and name not in leave_behind]
+    """Return the named families of an open directory that its cluster will serve, and the hidden one."""
+    left = {ORDER_FAMILY, *leave_behind} - {RECORDS_FAMILY}
+    return [name for name in named_families(db) if name not in left]
 
 
 def named_families(db: DB) -> list[str]:
-    return sorted(name for name, number in db.families().items() if number >= FIRST_PROMOTED_ID)
+    """Return the families that a store does not use for itself, including the hidden one with the declarations."""
+    return sorted(name for name, number in db._stored_families().items() if number >= FIRST_PROMOTED_ID)
 
 
 def _lock_is_free(workdir: str, files: Files) -> bool:
@@ -145,8 +149,10 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
             renames = [_rename_command(answer.workdir, name, db.families()) for name in foreign]
 
             # 2. Divide the named families into those that are promoted and those that stay behind.
-            answer.families = families_to_promote(db, leave_behind)
-            left = [name for name in named_families(db) if name not in answer.families]
+            promoted = families_to_promote(db, leave_behind)
+            answer.families = [name for name in promoted if name != RECORDS_FAMILY]
+            left = [name for name in named_families(db) if name not in promoted]
+            declared_left = declared_families(db, left)
             answer.families_left_behind = [name for name in left if family_in_use(db, name)]
             unknown = [name for name in leave_behind if name not in left]
             answer.warnings += [
@@ -156,7 +162,7 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
             # 3. Check the sizes, unless an earlier plan has accepted the same data.
             answer.sequence = db.sequence
             is_checked = earlier is not None and earlier.eligible and earlier.sequence == db.sequence
-            too_large, warnings = ("", []) if is_checked else check_sizes(db, answer.families)
+            too_large, warnings = ("", []) if is_checked else check_sizes(db, promoted)
     except (Locked, Busy) as error:
         answer.blockers.append(Blocker("locked", str(error), error.hint))
         return
@@ -175,6 +181,10 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
     if foreign:
         detail = f"a store needs the names of these families, which hold data: {', '.join(foreign)}"
         hint = "restore its MODE.json" if answer.local_catalog_regions else " && ".join(renames)
+        answer.blockers.append(Blocker("incompatible-state", detail, hint))
+    if declared_left:
+        detail = f"a declared family cannot be left behind, because its indexes would not: {', '.join(declared_left)}"
+        hint = "promote it too, or move it to another directory with nokv copy --family and then drop it"
         answer.blockers.append(Blocker("incompatible-state", detail, hint))
     if too_large:
         hint = "store them elsewhere, or split them over several keys, and delete these"

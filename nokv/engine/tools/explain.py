@@ -37,7 +37,7 @@ class Lookup:
         self.steps: list[ExplainedStep] = []
         self._view = db._view
         self._sequence = db.sequence
-        self._families = db.families()
+        self._families = db._stored_families()
         # The current lookup.
         self._prefix = b""  # the id of the family, and then the key or the prefix
         self._exact = True  # it is a whole key

@@ -47,6 +47,7 @@ from nokv.admin.promotion.reports import Member, membership
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.rollout import RolloutLog, Target
 from nokv.admin.promotion.status import status
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
@@ -609,7 +610,7 @@ class MigrationRun:
     async def _digest(self, original: DB) -> None:
         """Compute the digest of the original for the summary."""
         digest = ContentDigest()
-        families = ["plain", *promoted_families(original)]
+        families = ["plain", *(name for name in promoted_families(original) if name != RECORDS_FAMILY)]
         await self.admin.offload_steps(digest.add_directory(original, families, ALL_EXPIRED_MS))
         self.summary.facts["digest_before"] = digest.digest
 

@@ -253,7 +253,7 @@ class RegionSnapshots:
             if other.region_id in ended:
                 continue  # installing this snapshot ends that region
             raise PreconditionFailed(f"region {other.region_id} on this store overlaps region {region.region_id}")
-        mine = self._db.families()
+        mine = self._db._stored_families()
         both = {*mine.items(), *manifest.families.items()}
         names, numbers = {name for name, _ in both}, {number for _, number in both}
         if not len(both) == len(names) == len(numbers):  # Then a name has two numbers, or a number two names.
@@ -294,7 +294,7 @@ class RegionSnapshots:
         local_id = self._storage.meta.family.id
         rows = sorted([*((local_id, key, value) for key, value in records), *outdated.rows])
         meta_path = os.path.join(directory, "meta.sst")
-        write_external(self._files, meta_path, rows, families=self._db.families() | manifest.families)
+        write_external(self._files, meta_path, rows, families=self._db._stored_families() | manifest.families)
 
         # 3. Ingest. A later group overrides an earlier one, and the rewritten tables hold the newer versions.
         linked = [table for table in staged.tables if table.linked]
