@@ -61,7 +61,7 @@ from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.claims import SharedClaims
 from nokv.engine.shared.files import PinnedFiles, staged
-from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
+from nokv.engine.shared.folder import PAUSE_S, TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import STATE_CLOSED, STATE_OPEN, Tail, Tails
@@ -71,7 +71,7 @@ from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.ports import Buffer, Files
-from nokv.errors import Busy, Closed, Forked, Indeterminate, NoKVError, NotSupported, ReadOnly
+from nokv.errors import Busy, Closed, Forked, Indeterminate, NoKVError, NotSupported, PreconditionFailed, ReadOnly
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
@@ -576,7 +576,35 @@ class SharedDB(SharedCore, DB):
         return super()._family_number(family)
 
     def _name_families(self, names: list[str]) -> None:
+        if RECORDS_FAMILY in names:
+            self._make_hidden_family()
         self._ask("make_families", names)
+
+    def _make_hidden_family(self) -> None:
+        """Create the family of declarations. Processes of release 0.10.0 cannot read the manifest after that."""
+        for _ in range(int(TIMEOUT_S / PAUSE_S)):
+            self._refuse_earlier_members()
+            try:
+                self._ask("make_hidden_family")
+                return
+            except NotSupported:  # The helper is of that release, and has outlived the member that started it.
+                self._ask("retire")
+                time.sleep(PAUSE_S)
+        raise Busy(f"the helper of {self.path} is of release 0.10.0, and does not end", hint="end that process")
+
+    def _hidden_family(self) -> Family:
+        hidden = super()._hidden_family()
+        # A process that has joined just before the creation knows the ids of the families, and can write with them.
+        self._refuse_earlier_members()
+        return hidden
+
+    def _refuse_earlier_members(self) -> None:
+        _, page = self._membership()
+        if page.descriptor.sees_earlier_members():
+            raise PreconditionFailed(
+                f"{self.path} is open in a process of release 0.10.0, which does not know declarations",
+                hint="upgrade or end all such processes first; they cannot open the directory afterwards",
+            )
 
     def _drop_family(self, name: str) -> None:
         self._ask("drop_family", name)

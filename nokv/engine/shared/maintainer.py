@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.access import lacks_space
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.db import DB, _open_databases
@@ -334,6 +335,10 @@ class Maintainer:
     def on_make_families(self, names: list[str]) -> None:
         with self._alone() as engine:
             engine._make_families(names)
+
+    def on_make_hidden_family(self) -> None:
+        """Release 0.10.0 lacks this request, so it never names that family in a manifest that it can read itself."""
+        self.on_make_families([RECORDS_FAMILY])
 
     def on_drop_family(self, name: str) -> None:
         with self._alone() as engine:
