@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
 from nokv.cluster.keyspace import FAMILIES_MAX, PLAIN_NAME
 from nokv.cluster.mvcc.view import MVCC_FAMILIES
@@ -18,14 +19,14 @@ class Families:
         self._handles: dict[str, AsyncKeyspace] = {}
 
     async def find(self, name: str, *, cached: bool = True) -> AsyncKeyspace:
-        """Return the family with this name. Raise NotFound if there is none, or if it is internal to a directory."""
+        """Return the family with this name. Raise NotFound if there is none, or if it is internal to the store."""
         if name in ("", PLAIN_NAME):
             return self._store
         if cached and name in self._handles:
             return self._handles[name]
         self._handles.pop(name, None)
         handle = await self._store.family(name)
-        if name == VERSIONS_FAMILY and name not in await cast(Any, self._store).families():
+        if name in (VERSIONS_FAMILY, RECORDS_FAMILY) and name not in await cast(Any, self._store).families():
             raise NotFound(f"there is no family {name!r} for programs", hint="an empty name means the plain family")
         if len(self._handles) >= FAMILIES_MAX:
             self._handles.clear()
@@ -33,8 +34,8 @@ class Families:
         return handle
 
     async def create(self, name: str) -> None:
-        """Create a family unless it exists. Raise UsageError for a name that a directory uses internally."""
-        if name in MVCC_FAMILIES or name == VERSIONS_FAMILY:
+        """Create a family unless it exists. Raise UsageError for a name that a store uses internally."""
+        if name in MVCC_FAMILIES or name in (VERSIONS_FAMILY, RECORDS_FAMILY):
             raise UsageError(f"the name {name!r} is reserved")
         await self._store.family(name, create=True)
 

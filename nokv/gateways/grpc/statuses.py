@@ -22,6 +22,8 @@ _STATUSES: dict[type, tuple[StatusCode, str]] = {
     errors.NotAllowed: (StatusCode.PERMISSION_DENIED, "not-allowed"),
     errors.NotSupported: (StatusCode.UNIMPLEMENTED, "not-supported"),
     errors.Corruption: (StatusCode.DATA_LOSS, "corruption"),
+    errors.SchemaMismatch: (StatusCode.FAILED_PRECONDITION, "schema-mismatch"),
+    errors.Duplicate: (StatusCode.ALREADY_EXISTS, "duplicate"),
     errors.Busy: (StatusCode.RESOURCE_EXHAUSTED, "busy"),
     TooLarge: (StatusCode.RESOURCE_EXHAUSTED, "too-large"),
     errors.PreconditionFailed: _PRECONDITION,

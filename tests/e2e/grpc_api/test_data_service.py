@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import json
 import os
 import random
 import socket
@@ -22,6 +23,8 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 import nokv
 from nokv import errors
+from nokv._ext.typed.rows import encode_int
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.cli.commands.servers.data_service import open_store
 from nokv.gateways.grpc import health, service
 from nokv.gateways.grpc import server as server_module
@@ -32,6 +35,7 @@ from nokv.rpc.http2 import connection
 from nokv.rpc.http2.core import Core, encode_headers
 from nokv.rpc.tls import split_address
 from tests.e2e.grpc_api.servers import channel_to, fails, promoted, split
+from tests.support import declared
 from tests.support.waiting import until
 
 NUMBERS = itertools.count()
@@ -557,3 +561,54 @@ def test_an_unknown_outcome_is_never_unavailable(served, monkeypatch, error):
         served.run(served.server.stop())
     assert call.code() is grpc.StatusCode.UNKNOWN
     assert ("nokv-error", "indeterminate") in call.trailing_metadata()
+
+
+def test_writes_keep_the_indexes_of_a_declared_family(served, db, family):
+    name = family.name
+    people = declared.fill(db, name)
+
+    def record(number, **fields):
+        value = json.dumps({"id": number, "name": f"new {number}", "city": "Bern", **fields}).encode()
+        return {"family": name, "key": encode_int(number), "value": value}
+
+    def write(fields):
+        return {"family": name, "key": fields["key"], "put": fields["value"]}
+
+    served.Put(**record(1), keep_ttl=True)
+    served.Put(**record(2))
+    served.Put(**record(3), ttl_ms=3_600_000)
+    served.Put(**record(100), expected_version=0)
+    assert served.Txn(writes=[write(record(4, name="person 5")), write(record(5, name="person 4"))]).succeeded
+    served.Delete(family=name, key=encode_int(2))
+    served.DeleteRange(family=name, start_key=encode_int(10), end_key=encode_int(20))
+    for status, text, fields in (
+        ("ALREADY_EXISTS", "person 7", record(6, name="person 7")),
+        ("INVALID_ARGUMENT", "city", record(6, city=7)),
+    ):
+        with fails(status, text):
+            served.Put(**fields)
+        with fails(status, text):
+            served.Txn(writes=[write(record(8)), write(fields)])
+    assert list(people.index("city").scan(prefix="Bern", values=False)) == [1, 3, 4, 5, 100]
+    declared.assert_sound(db, name)
+
+    def during_the_upgrade(_done):
+        with fails("FAILED_PRECONDITION", "being upgraded"):
+            served.Put(**record(6))
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        db.declare(name, key="id", value=declared.Person, version=2, upgrade={2: dict}, progress=during_the_upgrade)
+
+    for call in (
+        partial(served.Get, keys=[b"d" + name.encode()]),
+        partial(served.Put, key=b"k"),
+        partial(served.DeleteRange, all=True),
+        lambda family: list(served.Scan(family=family)),
+        lambda family: next(served.Watch(family=family)),
+        lambda family: served.Txn(writes=[{"family": family, "key": b"k", "delete": True}]),
+    ):
+        with fails("NOT_FOUND"):
+            call(family=RECORDS_FAMILY)
+    with fails("INVALID_ARGUMENT"):
+        served.CreateFamily(name=RECORDS_FAMILY)

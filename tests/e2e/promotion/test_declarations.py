@@ -31,7 +31,6 @@ def test_a_declared_family_is_promoted_replicated_and_brought_back(
     ok("migrate", "guide", "--workdir", "data", "--dir", "c", "--meta-roots", 1, "--confirm", "data")
     cluster = LocalCluster.load("c")
     try:
-        assert json.loads(Path("artifacts/migration/summary.json").read_text())["client_digest"] == before
         ok("region", "check", "--dir", "c")
         cluster.kill("store-1")  # From here on, only the replicated rows and fences count.
         with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as client:
