@@ -84,6 +84,8 @@ cdef class Kind:
             return True
         if not self.is_optional or span.size != 2 or span.start[0] != c'"':
             return False
+        if self.sort == OTHER_SCALAR:
+            return self.type.name not in ("bytes", "utf8")
         return self.sort != ANY_JSON and (self.sort != STRING or (self.members is not None and "" not in self.members))
 
     cdef Span or_default(self, Py_ssize_t number, Span span) except *:
