@@ -9,8 +9,10 @@ import tempfile
 from collections.abc import AsyncIterable, Iterable, Iterator, Sequence
 from typing import Any
 
+from nokv._ext.typed.arrays import Array, BatchBuilder, TooLarge
 from nokv._ext.typed.fields import row_bytes
 from nokv.api.schema.model import Type
+from nokv.api.schema.paths import Place
 from nokv.api.schema.reading import FieldReads, Row
 from nokv.errors import UsageError
 
@@ -19,12 +21,13 @@ try:
 except ModuleNotFoundError:
     raise UsageError("columns need pyarrow", hint='pip install "nokv[parquet]"') from None
 
-BATCH_ROWS = 8192
+BATCH_ROWS = 1 << 15
 BATCH_BYTES = 8 << 20
 """A batch ends with the page that reaches one of these sizes."""
 IN_MEMORY_BYTES = 32 << 20
 """With asyncio, batches beyond this size wait in a temporary file."""
 DECIMAL_DIGITS, DECIMAL_SCALE = 38, 12
+AS_IT_IS_HINT = "scan(fields=...) reads every value as it is, and so does an export to JSON or CSV"
 
 type Spot = tuple[str, ...]
 """The name of a column, and those of the fields that lead to a part of it."""
@@ -34,10 +37,11 @@ class Columns:
     """The columns of one call. Without `names`, they cover the whole rows."""
 
     def __init__(self, reads: FieldReads, names: Sequence[str]) -> None:
-        self._places, self._reader = reads.plain(names)
+        self._reads = reads
+        self._places, reader = reads.plain(names)
         self._times = [spot for place in self._places for spot in _spots(place.type, (place.name,), "datetime")]
         self._has_zone: dict[Spot, bool] = {}
-        self._lists: list[list[Any]] = [[] for _ in self._places]
+        self._builder = BatchBuilder(reader, [place.type for place in self._places])
         self._size = 0
         self._schema: Any = None
 
@@ -47,8 +51,17 @@ class Columns:
 
     def learn(self, rows: list[Row]) -> bool:
         """Note the time zones in these rows. Return True if more rows would tell nothing more."""
-        self._note_zones(self._reader.lists_of(rows))
+        if names := list(dict.fromkeys(spot[0] for spot in self._times if spot not in self._has_zone)):
+            places, reader = self._reads.plain(names)
+            for place, values in zip(places, reader.lists_of(rows), strict=True):
+                self._note_zones(place, values)
         return not self.must_learn
+
+    def select(self, names: Sequence[str]) -> Columns:
+        """Return some of these columns, with the same types, for a further pass over the rows."""
+        selected = Columns(self._reads, names)
+        selected._has_zone = {spot: self._has_zone.get(spot, True) for spot in selected._times}
+        return selected
 
     @property
     def schema(self) -> Any:
@@ -82,42 +95,55 @@ class Columns:
         for rows in pages:
             if self._add(rows):
                 yield self._take()
-        if self._lists[0]:
+        if self._builder.count:
             yield self._take()
 
     def _add(self, rows: list[Row]) -> bool:
         """Add a page, and return True if a batch is full."""
-        for column, more in zip(self._lists, self._reader.lists_of(rows), strict=True):
-            column += more
+        try:
+            self._builder.add(rows)
+        except TooLarge as error:
+            number, value = error.args
+            raise self._misfit(number, f"it is {value}") from None
         self._size += row_bytes(rows)
-        return len(self._lists[0]) >= BATCH_ROWS or self._size >= BATCH_BYTES
+        return self._builder.count >= BATCH_ROWS or self._size >= BATCH_BYTES
 
     def _take(self) -> Any:
-        lists, self._lists, self._size = self._lists, [[] for _ in self._places], 0
-        self._note_zones(lists)
-        arrays = []
-        for place, values, field in zip(self._places, lists, self.schema, strict=True):
-            if any(kind.name == "any" or (kind.name == "record" and not kind.fields) for kind in place.type.nested()):
-                values = [_with_json(place.type, value) for value in values]
-            try:
-                arrays.append(pa.array(values, field.type))
-            except (pa.ArrowInvalid, pa.ArrowTypeError, OverflowError) as error:
-                problem = f"a value of the field {place.name!r} does not fit a column of the type {field.type}: {error}"
-                raise UsageError(problem, hint="scan(fields=...) reads it as it is") from None
+        count, self._size = self._builder.count, 0
+        arrays = [self._array(number, filled, count) for number, filled in enumerate(self._builder.take())]
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema)
 
-    def _note_zones(self, lists: list[list[Any]]) -> None:
+    def _array(self, number: int, filled: Array, count: int) -> Any:
+        place, arrow_type, values = self._places[number], self.schema.field(number).type, filled.objects
+        if values is None:
+            if filled.has_naive:
+                self._note_zone((place.name,), has_zone=False)
+            if filled.has_aware:
+                self._note_zone((place.name,), has_zone=True)
+            return pa.Array.from_buffers(arrow_type, count, list(map(pa.py_buffer, filled.buffers)))
+        self._note_zones(place, values)
+        if any(kind.name == "any" or (kind.name == "record" and not kind.fields) for kind in place.type.nested()):
+            values = [_with_json(place.type, value) for value in values]
+        try:
+            return pa.array(values, arrow_type)
+        except (pa.ArrowInvalid, pa.ArrowTypeError, OverflowError, TypeError) as error:
+            raise self._misfit(number, str(error)) from None
+
+    def _misfit(self, number: int, reason: str) -> UsageError:
+        field = self.schema.field(number)
+        problem = f"a value of the field {field.name!r} does not fit a column of the type {field.type}: {reason:.200}"
+        return UsageError(problem, hint=AS_IT_IS_HINT)
+
+    def _note_zones(self, place: Place, values: list[Any]) -> None:
+        for spot in _spots(place.type, (place.name,), "datetime"):
+            for has_zone in {time.tzinfo is not None for time in _values_at(place.type, values, spot[1:])}:
+                self._note_zone(spot, has_zone=has_zone)
+
+    def _note_zone(self, spot: Spot, *, has_zone: bool) -> None:
         """Raise UsageError if a column has datetimes with and without a time zone, which Arrow would silently mix."""
-        for spot in self._times:
-            at = next(at for at, place in enumerate(self._places) if place.name == spot[0])
-            for has_zone in {
-                time.tzinfo is not None for time in _values_at(self._places[at].type, lists[at], spot[1:])
-            }:
-                if self._has_zone.setdefault(spot, has_zone) != has_zone:
-                    problem = f"the field {'.'.join(spot)!r} has datetimes with and without a time zone"
-                    raise UsageError(
-                        problem, hint="one column cannot hold both; scan(fields=...) reads them as they are"
-                    )
+        if self._has_zone.setdefault(spot, has_zone) != has_zone:
+            problem = f"the field {'.'.join(spot)!r} has datetimes with and without a time zone"
+            raise UsageError(f"{problem}, which one column cannot hold", hint=AS_IT_IS_HINT)
 
     def _arrow_type(self, kind: Type, spot: Spot) -> Any:
         if kind.items is not None:
