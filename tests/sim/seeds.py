@@ -14,6 +14,7 @@ from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS, PercolatorSim
 from tests.sim.cluster.progress import PROGRESS_MUTANTS, ProgressSim
 from tests.sim.cluster.ranges import RANGE_MUTANTS, RangeSim
+from tests.sim.cluster.records import RECORDS_MUTANTS, RecordsSim
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
 from tests.sim.cluster.world import ClusterReport, ClusterSim
@@ -109,6 +110,11 @@ def _run_ranges(seed: int, mutant: str) -> ClusterReport:
         return RangeSim(seed).run()
 
 
+def _run_records(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, RECORDS_MUTANTS):
+        return RecordsSim(seed).run()
+
+
 def _run_repair(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, REPAIR_MUTANTS):
         return RepairSim(seed).run()
@@ -146,6 +152,7 @@ SYSTEMS = {
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
     "moves": System(_run_moves, tuple(MOVE_MUTANTS), draws_knobs=False),
     "ranges": System(_run_ranges, tuple(RANGE_MUTANTS)),
+    "records": System(_run_records, tuple(RECORDS_MUTANTS)),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "last_copy": System(_run_last_copy, tuple(LAST_COPY_MUTANTS), draws_knobs=False),
     "site": System(_run_site, tuple(SITE_MUTANTS), draws_knobs=False),
