@@ -9,6 +9,7 @@ no snapshot: it succeeds if the keys that were read still have the same values. 
 or snapshot, which may still be on its way.
 """
 
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -17,6 +18,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
+from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
@@ -29,7 +31,6 @@ from nokv.env.waiting import WaitingQueue
 from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:
-    from nokv._ext.base.scopes import Scope
     from nokv.api.numeric import Addition
     from nokv.client.counters import Counters
     from nokv.client.routing.pacing import Pacing
@@ -97,6 +98,9 @@ class Claim(Protocol):
     async def take(self, keys: list[Range], hold_s: float, timeout_s: Timeout) -> None:
         """Wait for the earlier claims of these raw keys, and claim them for `hold_s`."""
 
+    async def take_for(self, commit: Commit, cause: Conflict, deadline: float) -> None:
+        """Like `take`, for the next attempt of a commit that has lost with `cause`. Raise if the deadline passes."""
+
     async def release(self) -> None:
         """End the claim in the background."""
 
@@ -117,6 +121,7 @@ class Restarts:
 
     _backoff: Backoff | None = None
     _passing: Scope | None = None  # open once the commit has waited for claims
+    _priority: tuple[Scope, Claim] | None = None
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -132,7 +137,23 @@ class Restarts:
         self._backoff = self._backoff or self._backend.deadlines.backoff()
         await self._backend.deadlines.pause(self._backoff, deadline, error)
 
+    async def take_priority(self, commit: Commit, error: Conflict, deadline: float) -> None:
+        """Make other writers of the commit's keys wait for its next attempt, unless its caller has priority already."""
+        backend = self._backend
+        if self._priority is None:
+            if not backend.has_priority or (self._passing is None and current_rank(backend)):
+                return
+            scope = Scope(backend).__enter__()
+            self._priority = scope, backend.new_claim(scope)
+        _, claim = self._priority
+        await claim.take_for(commit, error, deadline)
+
     def close(self) -> None:
+        if self._priority is not None:
+            scope, claim = self._priority
+            if not isinstance(sys.exception(), GeneratorExit):  # Without its event loop, the claim is left to expire.
+                claim.release_soon()
+            scope.close()
         if self._passing is not None:
             self._passing.close()
 

@@ -18,7 +18,7 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
-from nokv.api.types import Range, Timeout, timedelta
+from nokv.api.types import Timeout, timedelta
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Restarts, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
@@ -69,8 +69,6 @@ RENEWALS_MAX = 2
 """A commit with several waves gets the whole timeout again after each of its first conflicts, up to this many."""
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
-QUEUED_KEYS_MAX = 4096
-"""A larger write that has to wait for claims names only the range from its first key to its last."""
 PLAIN_PAIRS_MAX = 250_000
 """Maximum number of pairs in a plain write.
 
@@ -279,14 +277,9 @@ class ClusterBackend(Backend):
     ) -> Scope | None:
         if not isinstance(error, Claimed) and not isinstance(error.__cause__, Claimed):
             return None
-        from nokv.client.txn.claims import wait_for_claims
+        from nokv.client.txn.claims import ranges_of, wait_for_claims
 
-        keys: list[Range] = [(low, high or None) for bounds in cleared for low, high in own_ranges(*bounds)]
-        if len(writes) <= QUEUED_KEYS_MAX:
-            keys += [(key, key + b"\0") for key, _ in writes]
-        else:  # Sorting them all would hold the event loop up.
-            keys.append((min(key for key, _ in writes), max(key for key, _ in writes) + b"\0"))
-        return await wait_for_claims(self.sender, keys, deadline, error)
+        return await wait_for_claims(self.sender, ranges_of(writes, cleared), deadline, error)
 
     def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
         """Each wave has the whole timeout, so the first deadline may have passed long before the conflict."""

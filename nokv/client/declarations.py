@@ -6,14 +6,14 @@ each write. Instead each commit says when its client has read them, and the stor
 them.
 
 Reads are not fenced. So a handle that has declared a version trusts what the client knows only for `LEASE_S`, and an
-upgrade waits that long before it converts a record.
+upgrade waits longer than that before it converts a record.
 """
 
 import asyncio
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import cast
+from typing import Any, cast
 
 from nokv._ext.typed.entries import Keeper
 from nokv.api.hidden import DECLARATIONS, EXPIRY_MARKS, OWN_ROWS, RECORDS_FAMILY, declaration_key, expiry_mark_key
@@ -23,6 +23,8 @@ from nokv.cluster.keyspace import Keyspace
 from nokv.errors import AmbiguousTimestamp
 
 LEASE_S = 2.0
+LEASES_WAITED = 1.25
+"""An upgrade waits for this many times LEASE_S, because the clock of a reader may run more slowly than its own."""
 FENCED_MARK = b"fenced"
 """The value of an expiry mark that all writers know of. Only then may a record of the family get a time to live."""
 
@@ -40,6 +42,11 @@ class Known:
     keepers: dict[int, Keeper | None] = field(default_factory=dict)
     may_expire: frozenset[int] = frozenset()
     """The families whose expiry mark has the value FENCED_MARK."""
+
+    def never_expires(self, space: Keyspace) -> bool:
+        """Return True if no record of the family has a time to live."""
+        keeper = self.keepers.get(space.id)
+        return keeper is not None and not keeper.notes_expiry and any(plan.is_ready for plan in keeper.indexes)
 
 
 class Declarations:
@@ -62,8 +69,7 @@ class Declarations:
 
     def never_expires(self, space: Keyspace) -> bool:
         """Return True if no record of the family has a time to live, as far as this client knows."""
-        keeper = self.known.keepers.get(space.id)
-        return keeper is not None and not keeper.notes_expiry and any(plan.is_ready for plan in keeper.indexes)
+        return self.known.never_expires(space)
 
     async def reload(self, deadline: float) -> Known:
         """Read the declarations as they are at this call or later. Concurrent calls share one reading."""
@@ -97,6 +103,21 @@ class Declarations:
         known = await self.reload(deadline)
         return all(space.id in known.ids for space in named) and any(map(self.governs, named))
 
+    async def were_outdated(self, known: Known, spaces: Iterable[Keyspace], deadline: float) -> bool:
+        """Return True, after reloading, if one of these families has a newer declaration than `known` has.
+
+        A write that the client refuses reaches no fence, so this is how the client finds out."""
+        keepers = [keeper for space in spaces if (keeper := known.keepers.get(space.id)) is not None]
+        if known.hidden is None or not keepers:
+            return False
+        rows = known.hidden.wrap_keys([declaration_key(keeper.name) for keeper in keepers])
+        stored = await self._backend.read_keys(rows, 0, deadline, follower=False)
+        for keeper, data in zip(keepers, stored, strict=True):
+            if _revision(keeper) != _revision(None if data is None else keeper_to_read(keeper.name, data)):
+                await self.reload(deadline)
+                return True
+        return False
+
     async def confirm(self, space: Keyspace, version: int, deadline: float) -> None:
         """Raise SchemaMismatch unless the newest records that were read before this call have this version."""
         if self._backend.deadlines.now() - self.known.requested_s >= LEASE_S:
@@ -127,7 +148,7 @@ class Declarations:
         await self._backend.fence(space, deadlines.deadline(None))
         await self.reload(deadlines.deadline(None))
         if outlasts_readers:
-            await asyncio.sleep(LEASE_S)
+            await asyncio.sleep(LEASES_WAITED * LEASE_S)
 
     async def allow_expiry(self, space: Keyspace, deadline: float) -> Known:
         """Make all writers rewrite the entries of each record that they put, because those may expire from now on."""
@@ -138,3 +159,9 @@ class Declarations:
         await backend.fence(space, deadline)
         await backend.write([(mark, FENCED_MARK)], deadline)
         return await self.reload(deadline)
+
+
+def _revision(keeper: Keeper | None) -> int:
+    """Return the revision of a keeper's declaration, or 0 if there is none that can be read."""
+    declaration: Any = None if keeper is None else keeper.declaration
+    return 0 if declaration is None else int(declaration.revision)

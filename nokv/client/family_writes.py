@@ -84,15 +84,23 @@ class FamilyWrites:
         await self.either(plainly, partial(self._commit, pairs, ttl_ms, deadline))
 
     async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
-        space = self._handle._space
+        plainly = partial(self._backend.delete_range, low, high, timeout_s)
+        await self.either(plainly, partial(self._delete_in_transactions, low, high, timeout_s))
+
+    async def _delete_in_transactions(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
+        """Delete a range in one transaction, or from its start on in several if its entries do not fit into one."""
+        from nokv.client.txn.keeping import RangeTooLarge
+
+        space, end = self._handle._space, high
         _, family_end = space.bounds(b"", b"")
-
-        async def in_transaction() -> None:
+        while low < high:
             txn = self._begin(timeout_s)
-            txn.delete_range(space.unwrap(low), None if high == family_end else space.unwrap(high), self._handle)
-            await txn.commit()
-
-        await self.either(partial(self._backend.delete_range, low, high, timeout_s), in_transaction)
+            txn.delete_range(space.unwrap(low), None if end == family_end else space.unwrap(end), self._handle)
+            try:
+                await txn.commit()
+                low, end = end, high
+            except RangeTooLarge as error:
+                end = error.end
 
     async def write_expecting(
         self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
@@ -125,9 +133,8 @@ class FamilyWrites:
             try:
                 own_key = self._handle._space.unwrap(key)
                 await txn.get(own_key, family=self._handle)
-                await txn.stored_versions(
-                    [own_key], self._handle
-                )  # so that a write of the same value is a conflict too
+                # This read makes a write of the same value a conflict too.
+                await txn.stored_versions([own_key], self._handle)
                 read_ts = (await txn._check().hold()).timestamp
                 count = await check_version_at(backend.sender, key, expected, read_ts, deadline, unique=unique)
                 self._collect(txn, [(key, value)], ttl_ms)

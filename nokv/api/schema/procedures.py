@@ -13,8 +13,11 @@ The declaration alone says which step is next. So a procedure may be killed anyw
 All functions here work with any store, blocking or not (driving.py).
 """
 
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import Any
 
 from nokv._ext.typed.entries import Changes, IndexPlan, Keeper
@@ -67,7 +70,8 @@ async def declare(
         if following.outdated and following is not stored:
             await work.try_upgrade(following)
         await work.store(stored, following)
-        await work.settle()
+        with _ignoring_other_duplicates([definition.name for definition in wanted.indexes]):
+            await work.settle()
 
 
 async def add_index(db: Any, family: str, definition: Definition, progress: Progress | None = None) -> None:
@@ -81,13 +85,20 @@ async def add_index(db: Any, family: str, definition: Definition, progress: Prog
             )
         return stored if present is not None else revised(with_index(stored, definition))
 
-    while not _is_ready(await _change(db, family, change, progress), definition.name):
-        pass  # The failure of another process's index has ended this build too.
+    while True:  # The failure of another process's index ends this build too.
+        with _ignoring_other_duplicates([definition.name]):
+            if _is_ready(await _change(db, family, change, progress), definition.name):
+                return
 
 
 async def drop_index(db: Any, family: str, name: str) -> None:
     """Remove an index with all its entries. Raise NotFound if there is none of this name."""
-    await _change(db, family, lambda stored: revised(with_state(stored, [_index(stored, family, name)], State.DROPPED)))
+
+    def change(stored: Declaration) -> Declaration:
+        return revised(with_state(stored, [_index(stored, family, name)], State.DROPPED))
+
+    with _ignoring_other_duplicates([]):
+        await _change(db, family, change)
 
 
 async def rebuild_indexes(db: Any, family: str, name: str | None = None, progress: Progress | None = None) -> None:
@@ -98,6 +109,16 @@ async def rebuild_indexes(db: Any, family: str, name: str | None = None, progres
         return revised(rebuilt(stored, indexes))
 
     await _change(db, family, change, progress)
+
+
+@contextmanager
+def _ignoring_other_duplicates(own_indexes: Collection[str]) -> Iterator[None]:
+    """A procedure also continues the builds of other processes. Their duplicates are no error of its caller."""
+    try:
+        yield
+    except Duplicate as error:
+        if error.index is None or error.index in own_indexes:
+            raise
 
 
 def _is_ready(declaration: Declaration, name: str) -> bool:
@@ -209,6 +230,12 @@ async def _next_rows(scan: Any) -> list[Row]:
     return rows
 
 
+def _one_step_of(rows: list[Row]) -> list[Row]:
+    """Return the first rows, up to the one that reaches STEP_BYTES_MAX. One fetch may bring many large ones."""
+    sizes = list(accumulate([len(value) for _, value in rows]))
+    return rows[: min(bisect_left(sizes, STEP_BYTES_MAX) + 1, STEP_ROWS_MAX)]
+
+
 @dataclass(slots=True)
 class _Failure:
     """The stored records do not allow an adoption or a build, which has been given up."""
@@ -228,6 +255,8 @@ class _Work:
         self._progress = progress
         self._keeper: Keeper | None = None  # of the revision that was worked on last
         self._converted: dict[Row, bytes] = {}  # the results of an attempt that has not committed
+        self._has_marked = False  # the latest attempt has found or written the expiry mark, and has stopped there
+        self._is_mark_announced = False
 
     @classmethod
     async def begin(
@@ -268,14 +297,15 @@ class _Work:
         failure: _Failure | None = None
         while True:
             found, is_settled, failed = await run(self._db, self._step)
-            if found.done:
-                self._converted.clear()
             failure = failure or failed
             if is_settled:
                 if failure is not None:
                     raise failure.error
                 return found
-            if found.announced < found.revision:
+            if self._has_marked:
+                await resolved(self._db._announce(self._family, outlasts_readers=False))
+                self._is_mark_announced = True
+            elif found.announced < found.revision:
                 await self._announce(found)
             elif self._progress is not None and found.done:
                 self._progress(found.done)
@@ -302,7 +332,7 @@ class _Work:
         stored = await self._read(txn)
         if stored is None:
             raise NotFound(f"the family {self._name!r} was dropped")
-        failure = None
+        failure, self._has_marked = None, False
         if stored.announced < stored.revision:
             return stored, False, None
         if dropped := stored.indexes_in(State.DROPPED):
@@ -332,7 +362,7 @@ class _Work:
     async def _rows(self, txn: Any, start: bytes, end: bytes | None) -> tuple[list[Row], list[int | None]]:
         """Return the next records, and the time at which each expires."""
         scan = txn.scan(start, end, limit=STEP_ROWS_MAX, family=self._family)
-        rows = await _next_rows(scan)
+        rows = _one_step_of(await _next_rows(scan))
         await resolved(scan.close())
         return rows, await resolved(txn._stored_expiries([key for key, _ in rows], self._family)) if rows else []
 
@@ -346,13 +376,12 @@ class _Work:
             return revised(replace(ready, phase=Phase.DECLARED))
         keeper = self._keeper_of(declaration)
         plans = [plan for plan in keeper.indexes if not plan.is_ready]
-        if (
-            plans
-            and any(expiries)
-            and await resolved(txn.get(expiry_mark_key(self._name), family=self._hidden)) is None
-        ):
-            txn.put(expiry_mark_key(self._name), b"", family=self._hidden)
-            return replace(declaration, revision=declaration.revision + 1)  # Writers must know of the mark first.
+        if plans and any(expiries) and not self._is_mark_announced:
+            # Writers must know of the mark first. One that exists may be that of a process that was killed since.
+            if await resolved(txn.get(expiry_mark_key(self._name), family=self._hidden)) is None:
+                txn.put(expiry_mark_key(self._name), b"", family=self._hidden)
+            self._has_marked = True
+            return declaration
         changes = Changes(keeper, indexes=plans)
         try:
             for (key, value), expiry in zip(rows, expiries, strict=True):
@@ -401,15 +430,14 @@ class _Work:
         if not rows:
             rest = replace(declaration, outdated=tuple(later), cursor=max(declaration.cursor, outdated.end or b""))
             return rest if later else revised(rest)
-        values = self._upgraded(declaration, outdated, rows)
+        rows = _one_step_of(self._upgraded(declaration, outdated, rows))  # They may have grown.
         txn._write_as_is()
-        converted = zip(rows, values, expiries, strict=True)
-        self._put(txn, [(key, value, expiry) for (key, _), value, expiry in converted], self._family)
+        self._put(txn, [(*row, expiry) for row, expiry in zip(rows, expiries, strict=False)], self._family)
         return replace(declaration, cursor=rows[-1][0] + b"\0", done=declaration.done + len(rows))
 
-    def _upgraded(self, declaration: Declaration, outdated: Outdated, rows: list[Row]) -> list[bytes]:
-        """Return the new values. After a conflict, the program's function is not called again for an unchanged
-        record."""
+    def _upgraded(self, declaration: Declaration, outdated: Outdated, rows: list[Row]) -> list[Row]:
+        """Return the new rows. The program's function is not called again for a record that an earlier attempt has
+        converted, but not stored."""
         keeper, convert, converted = self._keeper_of(declaration), self._convert, self._converted
         if convert is None or convert.version != declaration.version:
             assert keeper.refusal is not None
@@ -420,4 +448,5 @@ class _Work:
                 new = convert(key, value, outdated)
                 keeper.check(key, new)
                 converted[row] = new
-        return [converted[row] for row in rows]
+        self._converted = {row: converted[row] for row in rows}
+        return [(row[0], value) for row, value in self._converted.items()]

@@ -178,6 +178,7 @@ class Attempts:
 
         # Another write of a key that is only written also ends a commit here, so a claim includes those keys.
         written: list[Range] = [(key, key + b"\0") for key in last.lost_writes]
+        written += stored_ranges(backend, last.lost_ranges)
         read: list[Range] = list(written)  # Under snapshot isolation, only these keys conflict.
         if reads is not None:
             read = [(key, key + b"\0") for key in reads.values]

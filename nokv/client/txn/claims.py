@@ -11,8 +11,11 @@ from collections.abc import Sequence
 
 from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.fair_queue import NO_RANK
+from nokv.api.losses import HOLD_S, HOLD_S_MAX
 from nokv.api.ranges import coarsened, merged
 from nokv.api.types import Range, Timeout
+from nokv.client.arguments import Write
+from nokv.client.backend import Commit
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import RETRY_S_MIN
 from nokv.client.routing.routes import Route
@@ -20,12 +23,14 @@ from nokv.client.routing.sender import SILENCE_S, Sender
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import in_each_region
-from nokv.cluster.keyspace import KeyRange
+from nokv.cluster.keyspace import KeyRange, own_ranges
 from nokv.cluster.mvcc.claims import ANSWER_S, PASSING_RANKS, ClaimKind, ClaimMessage, encode_claim
-from nokv.errors import Claimed, Indeterminate, NoKVError, Unavailable, UsageError
+from nokv.errors import Claimed, Conflict, Indeterminate, NoKVError, Unavailable, UsageError
 
 RANGES_MAX, BYTES_MAX = 1024, 128 << 10
 """A larger set of keys is made coarser."""
+QUEUED_KEYS_MAX = 4096
+"""A larger write names only the range from its first key to its last."""
 FRESH_S = 0.25
 """A claim of several regions that has taken longer than this is renewed once, so that all parts have nearly all of
 their time."""
@@ -58,6 +63,18 @@ class ClusterClaim:
         if regions > 1 and deadlines.now() - began_s >= FRESH_S:
             await _queue(self._sender, claim, deadlines.timeout(timeout_s), self._routes)
 
+    async def take_for(self, commit: Commit, cause: Conflict, deadline: float) -> None:
+        """See `Claim.take_for`."""
+        deadlines = self._sender.deadlines
+        await deadlines.on_loop()
+        hold_s = min(HOLD_S + 2 * (deadlines.now() - commit.began_s), HOLD_S_MAX)
+        left_s = deadlines.left(deadline)
+        try:
+            async with asyncio.timeout(left_s):
+                await self.take(merged(ranges_of(commit.writes, commit.cleared)), hold_s, left_s)
+        except TimeoutError:
+            raise deadlines.too_late(cause) from cause
+
     async def release(self) -> None:
         """End the claim in the background."""
         await self._sender.deadlines.on_loop()
@@ -75,6 +92,15 @@ class ClusterClaim:
         ended = encode_claim(ClaimMessage(rank, 0, [], ClaimKind.POLL))  # Both releases know this kind.
         with contextlib.suppress(Again, NoKVError):
             await self._sender.attempt(route, ended, write=True, deadline=deadline, rank=rank)
+
+
+def ranges_of(writes: Sequence[Write], cleared: Sequence[KeyRange]) -> list[Range]:
+    """Return ranges that cover these writes and range deletes."""
+    keys: list[Range] = [(low, high or None) for bounds in cleared for low, high in own_ranges(*bounds)]
+    if len(writes) <= QUEUED_KEYS_MAX:
+        return keys + [(key, key + b"\0") for key, _ in writes]
+    # Sorting them all would hold the event loop up.
+    return [*keys, (min(key for key, _ in writes), max(key for key, _ in writes) + b"\0")]
 
 
 async def wait_for_claims(sender: Sender, keys: list[Range], deadline: float, cause: NoKVError) -> Scope | None:

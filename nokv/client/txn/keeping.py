@@ -9,25 +9,43 @@ It thus needs at most one request before the commit. Every other attempt reads a
 """
 
 import contextlib
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from nokv._ext.base.pending import PendingWrites
 from nokv._ext.typed.entries import Changes, Keeper
 from nokv.api.schema.keepers import check_version
 from nokv.api.schema.unknown import keep_unknown
 from nokv.client.arguments import check_step_sizes
-from nokv.client.backend import Backend, Commit, Scan, conflict_on
+from nokv.client.backend import RUN_AGAIN, Backend, Commit, Scan, conflict_on
 from nokv.client.declarations import Declarations, Known
 from nokv.client.readset import RangeRead, ReadSet
+from nokv.client.txn.waves import TimeLimit
 from nokv.cluster.keyspace import KeyRange, Keyspace
-from nokv.errors import Duplicate, UsageError
+from nokv.errors import Conflict, Duplicate, SchemaMismatch, UsageError
 
 WHOLE_FAMILY = [(b"", None)]
-READ_AT_ONCE = 8192
+READ_AT_ONCE = 1024
+LONG_BYTES = 1 << 20
+"""An attempt is long if it has read more than READ_AT_ONCE rows, or more than this many bytes."""
+ERASED_ENTRIES_MAX, ERASED_BYTES_MAX = 1_000_000, 256 << 20
+"""The limits on the entries that the range deletes of one commit remove from the indexes of a family."""
 
 type Written = list[tuple[Keyspace, PendingWrites[Any]]]
 """The families to which a transaction writes, with its writes."""
+
+
+class Kept(NamedTuple):
+    """A commit with all that the declarations add. If it `is_long`, the timeout bounds only each of its steps."""
+
+    commit: Commit
+    is_long: bool = False
+
+
+class RangeTooLarge(UsageError):
+    """The records of a deleted range have too many entries for one commit. Those before the raw key `end` do not."""
+
+    end = b""
 
 
 async def kept(
@@ -35,28 +53,36 @@ async def kept(
     commit: Commit,
     written: Written,
     versions: Mapping[str, int],
+    lasting: Collection[Keyspace],
     deadline: float,
     *,
     may_assume: bool,
-) -> Commit:
-    """Return `commit` with all that the declarations add. `versions` has those that the program's handles have
-    declared.
+) -> Kept:
+    """Hold `commit` to the declarations. `versions` has those that the program's handles have declared, and `lasting`
+    the families whose records the transaction has taken never to expire.
 
     Raise UsageError for a record that does not fit, Duplicate, and SchemaMismatch."""
-    known = await _declarations_for(backend, commit, written, deadline)
     has_ranges = any(own.erased and own.erased != WHOLE_FAMILY for _, own in written)
-    attempt = _Attempt(
-        backend, commit, known, deadline, by_value=may_assume and commit.values is not None and not has_ranges
-    )
-    try:
-        for space, own in written:
-            keeper = known.keepers.get(space.id)
-            check_version(keeper, space.name, versions.get(space.name, 0))
-            await attempt.add(space, own, keeper)
-    except Duplicate:
-        await attempt.check_own_reads()
-        raise
-    return attempt.result(is_governed=any(space.id in known.keepers for space, _ in written))
+    by_value = may_assume and commit.values is not None and not has_ranges
+    limit = TimeLimit(backend.deadlines, deadline)
+    while True:
+        known = await _declarations_for(backend, commit, written, limit.deadline)
+        if not all(map(known.never_expires, lasting)):
+            raise Conflict("a declaration has changed meanwhile", hint=RUN_AGAIN)
+        attempt = _Attempt(backend, commit, known, limit, by_value=by_value)
+        try:
+            for space, own in written:
+                keeper = known.keepers.get(space.id)
+                check_version(keeper, space.name, versions.get(space.name, 0))
+                await attempt.add(space, own, keeper)
+        except (Duplicate, SchemaMismatch, UsageError) as refusal:
+            if await Declarations.of(backend).were_outdated(known, [space for space, _ in written], limit.deadline):
+                continue
+            if isinstance(refusal, Duplicate):
+                await attempt.check_own_reads()
+            raise
+        is_governed = any(space.id in known.keepers for space, _ in written)
+        return Kept(attempt.result(is_governed=is_governed), attempt.is_long)
 
 
 async def _declarations_for(backend: Backend, commit: Commit, written: Written, deadline: float) -> Known:
@@ -74,16 +100,27 @@ async def _declarations_for(backend: Backend, commit: Commit, written: Written, 
 class _Attempt:
     """The writes and the further reads of one attempt, in raw keys."""
 
-    def __init__(self, backend: Backend, commit: Commit, known: Known, deadline: float, *, by_value: bool) -> None:
+    def __init__(self, backend: Backend, commit: Commit, known: Known, limit: TimeLimit, *, by_value: bool) -> None:
         self._backend = backend
         self._commit = commit
         self._known = known
-        self._deadline = deadline
+        self._limit = limit
         self._by_value = by_value
         self._writes = dict(commit.writes)
         self._expiries = dict(commit.expiries)
         self._cleared: list[KeyRange] = list(commit.cleared)
         self._reads = ReadSet()
+        self._rows_read = self._bytes_read = 0
+
+    @property
+    def is_long(self) -> bool:
+        return self._rows_read > READ_AT_ONCE or self._bytes_read > LONG_BYTES
+
+    def _note_read(self, rows: int, size: int) -> None:
+        self._rows_read += rows
+        self._bytes_read += size
+        if self.is_long:
+            self._limit.renew()
 
     async def add(self, space: Keyspace, own: PendingWrites[Any], keeper: Keeper | None) -> None:
         """Check and complete the writes to one family."""
@@ -97,9 +134,10 @@ class _Attempt:
         # 1. The deleted ranges. The entries of a whole family go without being read.
         if keeper is not None and hidden is not None and is_cleared:
             self._cleared += [hidden.bounds(plan.prefix, plan.prefix + b"\xff") for plan in keeper.indexes]
-        elif has_indexes:
+        elif keeper is not None and has_indexes:
             for first, last in own.erased:
-                await self._erase(space, own, changes, space.bounds(first, last or b""))
+                unique_count = sum(plan.is_unique for plan in keeper.indexes)
+                await self._erase(space, own, changes, space.bounds(first, last or b""), unique_count)
 
         # 2. The single keys. The stored expiry is not read, so a family that may have one gets all entries again.
         raw = space.wrap_keys(list(own.values))
@@ -126,14 +164,24 @@ class _Attempt:
             if expiry is not None:
                 self._expiries[hidden.wrap(entry)] = expiry
 
-    async def _erase(self, space: Keyspace, own: PendingWrites[Any], changes: Changes, bounds: KeyRange) -> None:
-        """Delete the entries of the stored records in a range. The commit checks that it has no others."""
+    async def _erase(
+        self, space: Keyspace, own: PendingWrites[Any], changes: Changes, bounds: KeyRange, claims: int
+    ) -> None:
+        """Delete the entries of the stored records in a range, each of which has about this many `claims`. The commit
+        checks that the range has no other records."""
         record = RangeRead(*bounds, reverse=False)
         self._reads.ranges.append(record)
-        async for stored, old in self._backend.scan(Scan(*bounds), self._commit.hold, None):
+        timeout_s = self._backend.deadlines.left(self._limit.deadline)
+        entries, size = changes.writes, 0
+        async for stored, old in self._backend.scan(Scan(*bounds), self._commit.hold, timeout_s):
+            count = len(entries)
+            if record.count and (count + record.count * claims > ERASED_ENTRIES_MAX or size > ERASED_BYTES_MAX):
+                raise _too_large(space, stored)
             record.add(stored, old)
+            self._note_read(1, len(old))
             if (key := space.unwrap(stored)) not in own.values:
                 changes.write(key, old, None, None, True, True)
+                size += sum([len(entry) for entry, _, _ in entries[count:]])
         record.complete = True
 
     async def _stored(self, keys: list[bytes]) -> list[bytes | None]:
@@ -148,7 +196,10 @@ class _Attempt:
         read_ts = 0 if self._by_value else self._commit.hold.timestamp
         values: list[bytes | None] = []
         for start in range(0, len(keys), READ_AT_ONCE):
-            values += await self._backend.read_keys(keys[start : start + READ_AT_ONCE], read_ts, self._deadline, False)
+            part = keys[start : start + READ_AT_ONCE]
+            found = await self._backend.read_keys(part, read_ts, self._limit.deadline, follower=False)
+            self._note_read(len(found), sum([len(value) for value in found if value]))
+            values += found
         return values
 
     def _own_reads(self) -> ReadSet | None:
@@ -185,14 +236,23 @@ class _Attempt:
         )
 
 
+def _too_large(space: Keyspace, end: bytes) -> RangeTooLarge:
+    error = RangeTooLarge(
+        f"a transaction deletes at most {ERASED_ENTRIES_MAX:,} entries of the indexes of {space.name!r}, with "
+        f"{ERASED_BYTES_MAX >> 20} MiB; nothing was written",
+        hint="call delete_range outside the transaction, where it takes several",
+    )
+    error.end = end
+    return error
+
+
 def _owners_among(keeper: Keeper, records: Any) -> dict[bytes, bytes]:
     """Return the owner of each unique value that these pairs of a key and a stored record, or None, have."""
     owners: dict[bytes, bytes] = {}
     plans = [plan for plan in keeper.indexes if plan.is_unique]
     for key, old in records:
         for plan in plans if old is not None else ():
-            with contextlib.suppress(
-                UsageError
-            ):  # It may not fit an index that is being built, and has no entry there.
+            # It may not fit an index that is being built, and has no entry there.
+            with contextlib.suppress(UsageError):
                 owners.update(dict.fromkeys(plan.entries_of(key, old, is_stored=True), key))
     return owners

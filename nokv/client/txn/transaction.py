@@ -13,7 +13,7 @@ needs only a *commit id*: a recent timestamp that no other transaction has, and 
 its own thread.
 """
 
-from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast, overload
@@ -56,10 +56,13 @@ if TYPE_CHECKING:
     from nokv._ext.typed.kinds import Kind
     from nokv.api.encodings import Notes
     from nokv.api.zones import ZoneCheck
-    from nokv.client.txn.keeping import Written
+    from nokv.client.txn.keeping import Kept, Written
 
 RESTARTS_MAX = 2
 """Maximum number of restarts of a commit after conflicts that do not show the transaction's reads to be outdated."""
+KEPT_CONFLICTS_MAX, LONG_RENEWALS_MAX = 4, 4
+"""A commit that has read only for its indexes takes priority after this many conflicts, or after one if it is long. A
+long one gets the whole timeout again after each of its first conflicts."""
 REREAD_KEYS_MAX, REREAD_BYTES_MAX = 16, 16 << 10
 """A lazy transaction repeats its earlier reads in each request. Beyond these limits it takes a timestamp instead."""
 
@@ -81,12 +84,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     """
     lost_writes: Iterable[bytes] = ()
     """The raw keys that the transaction would have written, once its commit has raised Conflict."""
+    lost_ranges: Sequence[KeyRange] = ()
+    """The raw ranges that it would have deleted, if its commit has read them for the entries of their records."""
     commit_ts: int = 0
     """The timestamp of the commit. It stays 0 if nothing was written, or if the servers have no such timestamps."""
     _kind = "transaction"
     _versions: Mapping[str, int] = {}  # those that the handles of its families have declared; it is replaced as a whole
     _as_is = False  # the writes are not held to the declarations, because they carry one out
-    _assumes_lasting = False  # a value was replaced without an expiry, because its family was not known to have any
+    _lasting: frozenset[Keyspace] = frozenset()  # the families whose expiries were not read, because they had none
     _block: Scope | None = None  # the scope of `with` or `async with`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
@@ -250,8 +255,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     async def _expiry_of(self, key: bytes, family: FamilyLike) -> Expiry | None:
         """Return the expiry that a key keeps when its value is replaced."""
         declarations = self.backend.declarations
-        if declarations is not None and declarations.never_expires(await self.keyspace(family)):
-            self._assumes_lasting = True  # If that is out of date, the commit is refused.
+        if declarations is not None and declarations.never_expires(space := await self.keyspace(family)):
+            self._lasting |= {space}  # The commit checks this against the declarations with which it passes the fence.
             return None
         return await self._read_expiry(key, family)
 
@@ -638,22 +643,21 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             commit = await self._begun_now(commit, deadline)
 
         conflicts = restarts = 0
-        sent = commit
         try:
             while True:
+                sent, is_long = commit, False
                 try:
-                    sent = (
-                        await self._kept(commit, written, deadline, not conflicts)
-                        if self._must_keep(written)
-                        else commit
-                    )
+                    if self._must_keep(written):
+                        sent, is_long = await self._kept(commit, written, deadline, may_assume=not conflicts)
+                        deadline = self._deadline() if is_long else deadline
                     if sent.writes or sent.cleared:
                         self.commit_ts = await backend.commit(sent, deadline)
                     return
                 except NotFound:
+                    deadline = self._deadline() if is_long else deadline
                     if not await self._explains_refusal(written, deadline):
                         raise
-                    if self._assumes_lasting or (commit.has_read and reads is None):
+                    if commit.has_read and reads is None:
                         raise Conflict("a declaration has changed meanwhile", hint=RUN_AGAIN) from None
                 except Conflict as error:
                     # If the key in conflict was not read, the program would have made the same writes later.
@@ -666,13 +670,16 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                         or (not is_waiting and reads.covers(error.first) and not is_too_old(error))
                     )
                     if commit.has_read and (may_be_outdated or restarts > RESTARTS_MAX):
-                        self.lost_on = error.first
+                        self.lost_on, self.lost_ranges = error.first, () if sent is commit else commit.cleared
                         unwrap_conflict(backend, error)
                         raise
-                    if backend.renews_timeout(sent.writes, conflicts):
+                    if backend.renews_timeout(sent.writes, conflicts) or (is_long and conflicts <= LONG_RENEWALS_MAX):
                         deadline = self._deadline()
                     pauses = pauses or Restarts(backend)
                     await pauses.pause(error, sent.writes, sent.cleared, deadline)
+                    # The program's writes would wait for others, but the reads for their entries can lose to them.
+                    if sent.has_read and not commit.has_read and restarts >= (1 if is_long else KEPT_CONFLICTS_MAX):
+                        await pauses.take_priority(commit, error, deadline)
                 commit = await self._begun_now(commit, deadline)
                 if commit.values is None:  # the writes no longer detect what has changed since the snapshot
                     commit = commit._replace(reads=reads)
@@ -690,13 +697,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 return True
         return False
 
-    async def _kept(self, commit: Commit, written: Written, deadline: float, may_assume: bool) -> Commit:
+    async def _kept(self, commit: Commit, written: Written, deadline: float, *, may_assume: bool) -> Kept:
         from nokv.client.declarations import Declarations
-        from nokv.client.txn.keeping import kept
+        from nokv.client.txn.keeping import Kept, kept
 
+        backend = self.backend
         if self._as_is:
-            return commit._replace(declared_ts=Declarations.of(self.backend).known.timestamp)
-        return await kept(self.backend, commit, written, self._versions, deadline, may_assume=may_assume)
+            return Kept(commit._replace(declared_ts=Declarations.of(backend).known.timestamp))
+        return await kept(backend, commit, written, self._versions, self._lasting, deadline, may_assume=may_assume)
 
     async def _explains_refusal(self, written: Written, deadline: float) -> bool:
         from nokv.client.declarations import Declarations
