@@ -39,7 +39,7 @@ WHOLE_BYTES = PIECE_BYTES + (64 << 10)
 """A larger request is sent in pieces. The margin above PIECE_BYTES lets the groups of `put_many` travel whole."""
 DIRECT_BYTES = 64 << 10  # a lone request up to this size is written by its caller, without waking the stream's task
 BATCH_PATH = "/nokv.v1.Kv/Batch"
-BATCH_HEADERS = (("nokv-resumes-scans", "1"),)
+BATCH_HEADERS = (("nokv-resumes-scans", "1"), ("nokv-queues-writes", "1"))
 LAST_READ = "nokv-last-read"  # the trailer in which a store that stops names the last request that it has read
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure

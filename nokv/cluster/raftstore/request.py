@@ -44,6 +44,8 @@ class ReplyStream(Protocol):
     """The name of the client, for diagnostics."""
     resumes_scans: bool
     """True if the client takes a key to continue from as the result of a scan. Callers of TxnKv do not."""
+    queues_writes: bool
+    """True if the client queues a write that a claim has refused, instead of repeating it."""
     unsent_bytes: int
     """The size of the unsent answers. A reader adds the answers that it holds back, and subtracts them to reply."""
     watching: int

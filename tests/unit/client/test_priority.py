@@ -119,8 +119,9 @@ def test_a_refused_write_sends_nothing_while_it_waits_and_goes_on_at_once(write)
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_a_client_that_only_repeats_a_refused_write_gets_past_claims_without_a_gap(write):
+def test_a_client_that_only_repeats_a_refused_write_gets_past_claims_without_a_gap(write, monkeypatch):
     """The clients of release 0.10.0 do not queue."""
+    monkeypatch.setattr("nokv.client.transport.BATCH_HEADERS", (("nokv-resumes-scans", "1"),))
 
     async def script(stage):
         db, previous = await stage.client(), await stage.client()
@@ -142,6 +143,22 @@ def test_a_client_that_only_repeats_a_refused_write_gets_past_claims_without_a_g
         await write(previous)
         assert 1 <= sum(each.done() for each in claims) < 10
         await asyncio.gather(*claims)
+
+    play(script)
+
+
+def test_a_refusal_does_not_let_the_next_write_pass_later_claims_if_its_client_has_queued_on_another_connection():
+    """The threads of a blocking client write on connections of their own, and queue on that of the event loop."""
+
+    async def script(stage):
+        db, writer, queuer = await stage.client(), await stage.client(), await stage.client()
+        writer.backend.wait_for_claims = queuer.backend.wait_for_claims
+        for _ in range(2):
+            claim = db.backend.new_claim(Scope(db.backend))
+            await claim.take([(b"", None)], 60.0, None)
+            with pytest.raises(nokv.DeadlineExceeded, match="priority"):
+                await writer.put(A, b"passed", timeout_s=0.5)
+            await claim.release()
 
     play(script)
 

@@ -9,7 +9,8 @@ up its locks. It refuses with `Claimed`. The caller then queues with a message o
 and the store answers that message when the wait is over. The write comes again with a rank below all claims.
 
 A client of release 0.10.0 does not queue, but only repeats its write. Claims can follow each other without a gap, so
-the store remembers when such a write first arrived.
+the store remembers when such a write first arrived. The other clients say in a header that they queue, because they may
+do so on another connection than that of the write.
 
 Everything runs on the store's thread.
 """
@@ -65,7 +66,7 @@ class _Place:
 
 
 class _Refusal(NamedTuple):
-    """A write that was refused, and has not queued."""
+    """A refused write of a client that does not queue."""
 
     arrival: int
     first_s: float
@@ -98,8 +99,6 @@ class StoreClaims:
             ticket = Ticket(own_rank if is_write else message.rank, [], is_write=is_write)
             place = self._places[is_write, message.rank] = _Place(ticket, request, now_s)
             ticket.notify = partial(self._notified.__setitem__, place, None)
-        if is_write:  # This client queues.
-            self._refusals.pop(request.stream, None)
         if not self.is_active:
             self.is_active = True
             self._runtime.call_later(SWEEP_S, self._sweep)
@@ -130,7 +129,8 @@ class StoreClaims:
         write = Ticket(rank, merged(_written(request)), is_write=True)
         if not write.keys:
             return
-        first, refusals = write.keys[0], self._refusals.setdefault(request.stream, {})
+        first, stream = write.keys[0], request.stream
+        refusals = {} if stream is not None and stream.queues_writes else self._refusals.setdefault(stream, {})
         refusal = refusals.pop(first, None) or _Refusal(self._queue.epoch, now_s, now_s)
         if now_s >= refusal.first_s + STARVED_S:
             write.arrival = refusal.arrival

@@ -59,6 +59,7 @@ class _Get(Tracer):
         self.watching = 0
         self.client = ""
         self.resumes_scans = False
+        self.queues_writes = False
         self.steps: list[ExplainedStep] = []
         self.value: bytes | None = None
         self.error: NoKVError | None = None

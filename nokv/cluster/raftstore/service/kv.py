@@ -37,6 +37,8 @@ LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
 RESUMES_SCANS = "nokv-resumes-scans"
 """The header of a client that takes a key to continue from as the result of a scan. Others are refused."""
+QUEUES_WRITES = "nokv-queues-writes"
+"""The header of a client that queues a write which a claim has refused. Release 0.10.0 only repeats it."""
 OLD_CLIENT = "this client is too old for the cluster: upgrade its package nokv to the release that the cluster runs"
 
 _Batch = tuple[list[RegionCommands], list[int]]
@@ -124,6 +126,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             return
         replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready)), resumes_scans=True)
         replies.client = client_of(context)
+        replies.queues_writes = QUEUES_WRITES in dict(context.invocation_metadata())
         reading = self._streams[replies] = asyncio.create_task(self._read(request_iterator, replies, context))
         try:
             while ready := await replies.take():

@@ -39,6 +39,7 @@ class ReplyBuffer:
         self._send_now = send_now
         self.client = ""
         self.resumes_scans = resumes_scans
+        self.queues_writes = False
         self.unanswered = 0
         self.watching = 0
         self.unsent_bytes = 0
