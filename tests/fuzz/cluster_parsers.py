@@ -77,6 +77,7 @@ from tests.fuzz import (
 )
 from tests.fuzz.imported_rows import imported_csv, imported_json
 from tests.fuzz.rdb_parser import rdb
+from tests.fuzz.records import declarations, record_fields
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.sites import site_members, sites
 from tests.fuzz.target import Target, put32, seal_tail
@@ -619,6 +620,8 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "site": sites,
     "site_members": site_members,
     "typed_key": typed_keys,
+    "declaration": declarations,
+    "record_fields": record_fields,
     "imported_csv": imported_csv,
     "imported_json": imported_json,
 }  # fmt: skip

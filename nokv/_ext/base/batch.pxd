@@ -71,7 +71,7 @@ cdef class WriteBatch:
     cdef object find
     cdef object now_ms
     cdef dict families              # maps each `family` argument to its FamilyRef; None until there is one
-    cdef readonly dict classes      # for the ids of families, the compiled types of the classes that write to them, or None
+    cdef dict classes               # for the ids of families, the compiled types of the classes that write to them, or None
     cdef uint64_t[4] touched        # one bit for each family that may have an operation
     cdef uint64_t kept_version      # the version of a store's keepers to which all operations have been held, or 0
     cdef public bint _as_is         # no store holds the batch to its declarations

@@ -36,6 +36,8 @@ def convert(name: str, data: bytes) -> Any:
         text = json.loads(text)
     elif name not in ("int", "float", "bool", "decimal"):
         raise ValueError("expected a string")
+    else:
+        _matching(f"{_NUMBER}|true|false", text)  # Only a string may hold "nan" or "True".
     return _CONVERTERS[name](text)
 
 
