@@ -30,7 +30,7 @@ def create_app(address: str = "") -> FastAPI:
         shop.hand_over(number, customer)
 
     @app.get("/orders")
-    def orders_of(customer: str) -> dict[UUID, Order | None]:
+    def orders_of(customer: str) -> dict[UUID, Order]:
         return shop.orders_of(customer)
 
     @cache.memoize(expire=5, name="takings", ignore=["shop"])

@@ -24,7 +24,7 @@ from tests.counts import count
 from tests.e2e.helpers import differences
 from tests.e2e.helpers.commands import ROOT, ok
 from tests.model import programs
-from tests.project.typing.shop import async_shop, shop
+from tests.project.typing.shop import async_declared_shop, async_shop, declared_shop, shop
 from tests.support.knobs import draw, knobs
 from tests.support.knobs.table import CLIENT, ENGINE
 from tests.support.waiting import until
@@ -85,8 +85,10 @@ async def test_composite_keys_and_dataclasses(coordinators: tuple[str, ...]) -> 
     with nokv.connect(coordinators, timeout_s=30.0) as db:
         db.clear()
         await asyncio.to_thread(shop, db)
+        await asyncio.to_thread(declared_shop, db)
         async with AsyncClusterClient(coordinators, timeout_s=30.0) as client:
             await async_shop(client)
+            await async_declared_shop(client)
         db.put(b"array", numpy.arange(3, dtype="uint8"))
         assert db.pop(b"array") == b"\0\1\2"
         db.drop_family("orders")

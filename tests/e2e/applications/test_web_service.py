@@ -19,6 +19,8 @@ import pytest
 import nokv
 from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.leader import leader_soon
+from nokv.api.schema.checking import check_indexes
+from nokv.api.schema.driving import finish
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.e2e.helpers.commands import ROOT, call, ok
@@ -138,8 +140,7 @@ class Site:
             for (item, _), cents in view("takings", (str, int), int).items():
                 takings[item] -= cents
             assert not any(takings.values())
-            index = set(view("by_customer", (str, UUID), bytes))
-            assert index == {(order["customer"], number) for number, order in self.orders.items()}
+            assert finish(check_indexes(db, "orders")) == []
 
 
 @pytest.fixture

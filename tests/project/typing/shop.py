@@ -55,6 +55,25 @@ def shop(db: Store) -> None:
     assert assert_type(people.pop("Ada"), Any)["born"] == 1815
 
 
+def declared_shop(db: Store) -> None:
+    indexes = {"item": "item", "time": nokv.Index("placed", unique=True)}
+    orders = assert_type(db.declare("declared", key=int, value=Order, indexes=indexes), nokv.Typed[int, Order])
+    number = assert_type(orders.add(Order("tea", 450, NOON)), int)
+    assert assert_type(orders.patch(number, paid=True), Order).paid
+    assert assert_type(list(orders.index("item").scan(prefix="tea", values=False)), list[int]) == [number]
+    assert assert_type(orders.index("time").find(NOON), tuple[int, Order] | None) == (number, orders[number])
+    assert assert_type(orders.summary("cents", by="item"), dict[Any, nokv.Summary])["tea"].sum == 450
+    db.drop_family("declared")
+
+
+async def async_declared_shop(db: AsyncStore) -> None:
+    orders = await db.declare("declared", key=("item", "placed"), value=Order, indexes={"cents": "cents"})
+    await orders.add(Order("tea", 450, NOON))
+    assert assert_type(await orders.index("cents").scan(keys=False), list[Order]) == [Order("tea", 450, NOON)]
+    assert assert_type(await orders.summary("cents"), nokv.Summary).max == 450
+    await db.drop_family("declared")
+
+
 async def async_shop(db: AsyncStore) -> None:
     orders = (await db.family("orders", create=True)).typed(key=(str, int), value=Order)
     await orders.put_many([(("ada", 10), Order("tea", 450, NOON)), (("adam", 1), Order("pen", 100, NOON))])
