@@ -32,6 +32,7 @@ nav:
       - Write a program:
           - docs/guide/engine.md
           - docs/guide/typed.md
+          - docs/guide/records.md
           - docs/guide/recipes.md
           - docs/guide/shared.md
           - docs/guide/watching.md
@@ -89,6 +90,7 @@ nav:
       - docs/internals/architecture.md
       - docs/internals/engine_design.md
       - docs/internals/engine_tuning.md
+      - docs/internals/records.md
       - docs/internals/cache_design.md
       - docs/internals/control_plane.md
       - docs/internals/execution.md
