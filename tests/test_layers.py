@@ -43,6 +43,7 @@ NETWORK_FILES = frozenset(
         "nokv/cli/commands/data/bench_cluster.py",
         "nokv/cli/commands/servers/readiness.py",
         "nokv/cli/commands/servers/redis_transfer.py",
+        "nokv/cli/commands/servers/reindexing.py",
         "nokv/cli/commands/servers/upgrading.py",
         "nokv/client/bulk.py",
         "nokv/client/cluster_backend.py",

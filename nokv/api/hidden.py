@@ -37,6 +37,11 @@ def index_prefix(family: str, number: int) -> bytes:
     return own_prefix(family) + bytes([size]) + number.to_bytes(size)
 
 
+def entries_range(family: str) -> tuple[bytes, bytes]:
+    """Return the range of the entries of all indexes that the family has or has had."""
+    return counter_key(family) + b"\0", own_prefix(family) + b"\xff"
+
+
 def ranges_of(family: str) -> list[tuple[bytes, bytes]]:
     """Return the ranges of all rows that belong to a family, which go when it is dropped."""
     single_keys = declaration_key(family), expiry_mark_key(family)

@@ -121,6 +121,11 @@ def _ignoring_other_duplicates(own_indexes: Collection[str]) -> Iterator[None]:
             raise
 
 
+async def finish_work(db: Any, family: str) -> None:
+    """Continue whatever the declaration has left unfinished."""
+    await _change(db, family, lambda stored: stored)
+
+
 def _is_ready(declaration: Declaration, name: str) -> bool:
     index = declaration.index_named(name)
     return index is not None and index.state is State.READY

@@ -15,7 +15,7 @@ from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import MODE_FILE, STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT
 from nokv.engine.tools.destroy import is_ours, locked
-from nokv.engine.tools.repair import LOST, RepairReport, repair
+from nokv.engine.tools.repair import LOST, RepairReport, repair_files
 from nokv.env.files import OsFiles
 
 FIXED_NAMES = frozenset({CURRENT, LOST, WAL_DIRECTORY, LOCK_FILE, MODE_FILE})  # the view has these too
@@ -41,7 +41,9 @@ def dry_run_repair(path: str, progress: Callable[[int, int], None] | None = None
         with tempfile.TemporaryDirectory(prefix="nokv-repair-") as scratch:
             view = os.path.join(scratch, "view")
             shutil.copytree(path, view, ignore=foreign, copy_function=_link_or_copy)
-            report = repair(view, single_machine=True, files=_ViewFiles(), progress=progress)
+            report, distrusted = repair_files(view, _ViewFiles(), progress, single_machine=True)
+    notes = (*report.notes, *(f"the indexes of {family!r} would be built again" for family in distrusted))
+    report = replace(report, notes=notes)
     return replace(report, path=path, problems=tuple(problem.replace(view, path) for problem in report.problems))
 
 

@@ -17,7 +17,7 @@ import stat
 import struct
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from nokv._ext.base.batch import decode_batch
@@ -36,6 +36,7 @@ from nokv._ext.sst.valuefile import (
     resolve_reference,
 )
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.literal import format_literal
 from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
@@ -157,13 +158,31 @@ def repair(
     Damaged files are moved to `lost/` inside it, and nothing is deleted. A healthy directory is left unchanged. The
     readable records of a damaged table are copied to a new one, and the report lists the ranges of keys that may have
     lost a write. Deleted keys may also come back if the manifest is unreadable, because all readable tables are then
-    used, or if it has lost its last edits, because the newer tables are then added. The report says so.
+    used, or if it has lost its last edits, because the newer tables are then added. The report says so. The
+    indexes of declared families that a loss may concern are built again.
 
     `progress` follows the search for damage, as in `check`. `single_machine` is that of `nokv.open`.
     Raises NotFound, Locked, ModeError (a cluster's store is replaced, not repaired), and NotSupported (a newer
     format)."""
     path = directory_name(path)
     files = files or OsFiles()
+    report, distrusted = repair_files(path, files, progress, single_machine=single_machine)
+    if not distrusted:
+        return report
+    from nokv.api.schema.driving import finish
+    from nokv.api.schema.losses import build_again
+
+    notes = list(report.notes)
+    with open_db(path, create=False, files=files, single_machine=single_machine) as db:
+        for family in distrusted:
+            finish(build_again(db, family, notes.append))
+    return replace(report, notes=tuple(notes))
+
+
+def repair_files(
+    path: str, files: Files, progress: Callable[[int, int], None] | None, *, single_machine: bool
+) -> tuple[RepairReport, list[str]]:
+    """Do all of `repair` except for building indexes. Return its report, and the families that need that."""
     check_locks(files, path, single_machine=single_machine)
     with typed_os_errors(path), locked(files, path, shared=False):
         # A store has copies on other replicas. It may also have tables from region snapshots, whose age only the
@@ -171,12 +190,15 @@ def repair(
         check_open(path, STANDALONE, read_mode(path, files))
         found = find_damage(files, path, progress)
         if not found.problems:
-            return RepairReport(
-                path, changed=False, problems=(), tables_kept=len(found.healthy), lost=(), batches_recovered=0, notes=()
+            kept = len(found.healthy)
+            healthy = RepairReport(
+                path, changed=False, problems=(), tables_kept=kept, lost=(), batches_recovered=0, notes=()
             )
-        report = _Repair(files_for_repair(files, path), path, found).run()
+            return healthy, []
+        work = _Repair(files_for_repair(files, path), path, found)
+        report = work.run()
     open_db(path, read_only=True, files=files).close()  # verify that it opens
-    return report
+    return report, work.distrusted
 
 
 # -- repairing --------------------------------------------------------------------------------------------------------
@@ -209,6 +231,10 @@ class _Repair:
         """The files that have been moved to `lost/`."""
         self.notes: list[str] = []
         self.batches_recovered = 0
+        self.distrusted: list[str] = []
+        """The declared families whose indexes have to be built again."""
+        self._nameless: list[int] = []
+        """The ids of the families that have lost their names."""
         self.gaps: list[Gap] = []
         """The ranges of keys in which a table or a value file has lost entries."""
         self._followed: set[int] = set()
@@ -230,6 +256,8 @@ class _Repair:
             tables += self._salvage_log()
         self._note_missing_log()
         lost_elsewhere = bool(self.notes)  # each note so far is about a loss without known bounds
+        if self._nameless or (RECORDS_FAMILY in self.found.families and (lost_elsewhere or self.gaps)):
+            tables += self._distrust_indexes(tables, lost_elsewhere=lost_elsewhere)
         lost_ranges = self._note_lost_ranges()
 
         # 2. Switch over to them, in the order that the module's docstring explains.
@@ -408,8 +436,8 @@ class _Repair:
             self._with_new_header[number, form] = ValueFile(header + checksum + records, value_name(number))
         return self._with_new_header[number, form]
 
-    def _note_lost_ranges(self) -> tuple[LostRange, ...]:
-        """Split the gaps by family, add them to the notes, and return them in order."""
+    def _lost_ranges(self) -> list[LostRange]:
+        """Split the gaps by family, and return them in order."""
         families = self.found.families
         gaps = sorted(set(self.gaps), key=lambda gap: (gap.start, gap.end, gap.stale))
         lost: list[LostRange] = []
@@ -417,6 +445,11 @@ class _Repair:
             for gap in gaps:
                 if (part := _part_in_family(gap, name, families[name])) is not None:
                     lost.append(part)
+        return lost
+
+    def _note_lost_ranges(self) -> tuple[LostRange, ...]:
+        """Add the lost ranges of the user's families to the notes, and return them."""
+        lost = [part for part in self._lost_ranges() if part.family != RECORDS_FAMILY]
         self.notes += map(str, lost[:NOTED_RANGES_MAX])
         if more := lost[NOTED_RANGES_MAX:]:
             stale = sum(part.stale for part in more)
@@ -492,13 +525,21 @@ class _Repair:
         name = reserved_names.get(family_id, f"family-{family_id}")
         families[name] = family_id
         if family_id not in reserved_names:
-            self.notes.append(f"the family with id {family_id} has lost its name: it is called {name}")
+            self._nameless.append(family_id)
+            self.notes.append(_nameless_note(family_id))
 
     # -- a damaged log ------------------------------------------------------------------------------------------------
     def _salvage_log(self) -> list[FileMeta]:
         """Write the readable records of the log that are newer than the tables as a level-0 table."""
-        writes, range_deletes = self._read_log()
+        tables = self._write_table(*self._read_log())
         self.notes.append("writes after the damage in the log are lost; the log was moved to lost/")
+        self.found.last_sequence = max([self.found.last_sequence, *(meta.max_sequence for meta in tables)])
+        return tables
+
+    def _write_table(
+        self, writes: dict[bytes, _LoggedWrite], range_deletes: list[tuple[bytes, bytes, int]]
+    ) -> list[FileMeta]:
+        """Write a level-0 table, and return it unless it is empty."""
         if not writes and not range_deletes:
             return []
         ranges = Ranges.of(range_deletes)
@@ -514,9 +555,7 @@ class _Repair:
                 else:
                     builder.add(key, write.value, write.sequence, write.kind)
             builder.set_ranges(ranges)
-        meta = written.meta(level=0)
-        self.found.last_sequence = max(self.found.last_sequence, meta.max_sequence)
-        return [meta]
+        return [written.meta(level=0)]
 
     def _read_log(self) -> tuple[dict[bytes, _LoggedWrite], list[tuple[bytes, bytes, int]]]:
         """Return the newest write of each key, and the range deletes for `Ranges.of`, that no table has yet."""
@@ -528,7 +567,7 @@ class _Repair:
                 last_sequence = first_sequence + len(operations) - 1
                 if last_sequence <= self.found.last_sequence:
                     continue
-                self.batches_recovered += 1
+                self.batches_recovered += not self.found.log_ok
                 for sequence, (kind, family_id, user_key, value) in enumerate(operations, first_sequence):
                     self._name_family(family_id)
                     key = bytes((family_id,)) + user_key
@@ -547,6 +586,41 @@ class _Repair:
         log_follows_tables = 0 < found.first_logged_sequence <= found.last_sequence + 1
         if found.log_gap and not log_follows_tables:
             self.notes.append("writes that only the missing part of the log held are lost")
+
+    # -- declared families --------------------------------------------------------------------------------------------
+    def _distrust_indexes(self, tables: list[FileMeta], *, lost_elsewhere: bool) -> list[FileMeta]:
+        """Return further tables, which stop the indexes that the losses concern (lost_indexes.py)."""
+        from nokv.engine.tools.lost_indexes import Declarations
+
+        # 1. The changes must be newer than the writes in the log, so these need a table too.
+        found = self.found
+        logged = self._write_table(*self._read_log()) if found.log_ok else []
+        paths = {meta.number: f"{self.path}/{table_name(meta.number)}" for meta in (*tables, *logged)}
+        opened = [open_table(self.files, paths[meta.number], BlockCache(0), meta) for meta in (*tables, *logged)]
+        declarations = Declarations(opened, found.values)
+
+        # 2. Find the hidden family, and decide about its declarations.
+        hidden = found.families.get(RECORDS_FAMILY) or next(filter(declarations.are_in, self._nameless), None)
+        if hidden in self._nameless:
+            found.families[RECORDS_FAMILY] = found.families.pop(f"family-{hidden}")
+            self.notes.remove(_nameless_note(hidden))
+        distrust = hidden and declarations.distrust(hidden, self._lost_ranges(), lost_elsewhere=lost_elsewhere)
+        self.notes += distrust.notes if distrust else []
+        if not hidden or not distrust or not distrust.writes:
+            for meta in logged:
+                self.files.remove(paths[meta.number])
+            return []
+
+        # 3. Write the changes. An open skips the records of the log that are not newer than the manifest's sequence.
+        self.distrusted = distrust.families
+        sequence = found.last_sequence = max([found.last_sequence, *(meta.max_sequence for meta in logged)]) + 1
+        prefix = bytes((hidden,))
+        writes = {
+            prefix + key: _LoggedWrite(sequence, DELETE if value is None else PUT, value)
+            for key, value in distrust.writes.items()
+        }
+        range_deletes = [(prefix + start, prefix + end, sequence) for start, end in distrust.deleted_ranges]
+        return logged + self._write_table(writes, range_deletes)
 
     # -- switching over -----------------------------------------------------------------------------------------------
     def _replace_manifest(self, tables: list[FileMeta]) -> None:
@@ -645,6 +719,10 @@ class _Repair:
             suffix += 1
             target = f"{self.lost_path}/{name}.{suffix}"
         return target
+
+
+def _nameless_note(family_id: int) -> str:
+    return f"the family with id {family_id} has lost its name: it is called family-{family_id}"
 
 
 def _file_number(name: str) -> int:

@@ -634,6 +634,7 @@ def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
 
 async def _run_store(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.admin.promotion.seed import remove_seed
+    from nokv.cli.commands.servers.reindexing import reindexing
     from nokv.client.unlocking import Unlocker
     from nokv.cluster.clients.coordinator import CoordinatorClient
     from nokv.cluster.raftstore.control.stalls import report_stall, reporter_command
@@ -669,7 +670,8 @@ async def _run_store(config: StoreConfig, daemon: DaemonOptions, cluster_id: str
     reporter = reporter_command(config.coordinators, daemon.tls, config.store_id, directory)
     try:
         with StallWatch(directory, node.ticks, config.tick_interval_s, report, reporter):
-            await run_daemon(node, ready, daemon, node.waits_for)
+            async with reindexing(node, client.coordinators, daemon.tls):
+                await run_daemon(node, ready, daemon, node.waits_for)
     finally:
         await unlocker.close()
 

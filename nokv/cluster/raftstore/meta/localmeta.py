@@ -72,6 +72,7 @@ _HEARTBEAT_KEY = b"heartbeat"
 _COORDINATORS_KEY = b"coordinators"
 _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
+_REINDEX_KEY = b"reindex"
 _FORMAT_KEYS = (b"format-v3", b"format-v4", b"format-v5")
 _REGION = b"region/"
 _APPLIED = b"applied/"
@@ -415,6 +416,10 @@ class LocalMeta:
         """Return True if this store has been told to give all its replicas away."""
         return self.family.get(_DRAINS_KEY) is not None
 
+    def must_reindex(self) -> bool:
+        """Return True if a recovery on this store may have left the cluster's indexes wrong, or a fence missing."""
+        return self.family.get(_REINDEX_KEY) is not None
+
     def lost_replicas(self) -> list[LostReplica]:
         wanted = {key: decode_region(data, "a wanted range", _KIND_WANTED) for key, data in self._by_id(_WANTED)}
         lost = [decode_lost(region_id, data) for region_id, data in self._by_id(_LOST)]
@@ -539,6 +544,9 @@ class LocalMeta:
 
     def save_drains(self, wanted: bool) -> None:
         self._save({_DRAINS_KEY: b"" if wanted else None})
+
+    def save_must_reindex(self, wanted: bool) -> None:
+        self._save({_REINDEX_KEY: b"" if wanted else None})
 
     def save_lost(self, replicas: Sequence[LostReplica]) -> None:
         records: dict[bytes, bytes | None] = {}

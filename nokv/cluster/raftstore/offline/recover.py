@@ -17,7 +17,7 @@ from functools import reduce
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_write
-from nokv.cluster.keyspace import CATALOG_KEY, ID_MAX, Catalog, encode_catalog
+from nokv.cluster.keyspace import AREA_END, CATALOG_KEY, ID_MAX, Catalog, encode_catalog
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.cluster.mvcc.locks import KIND_PUT, LockedKeys
@@ -125,6 +125,8 @@ def adopt_regions(
         _cut_range_records(db, source.region, [region for region in regions if region.overlaps(source.region)])
     missing = without(key_ranges(regions), key_ranges(source.region for source in sources))
     holes = [Region(region_id=0, start_key=low, end_key=high) for low, high in missing]
+    if _may_tear_families(regions, [source.region for source in sources], holes):
+        meta.save_must_reindex(True)
     server_api.clear_ranges(db, [stored for hole in holes for stored in region_ranges(db, hole)])
     if any(hole.contains(CATALOG_KEY) for hole in holes):
         _write_new_catalog(db, max(map(_recoveries, regions)))
@@ -150,6 +152,15 @@ def adopt_regions(
     for region in regions:
         reader = MvccReader(region_view(db, region), LockedKeys())
         reader.scan(region.start_key, region.end_key, bytes_max=PROBE_BYTES, committed_only=True, families=True)
+
+
+def _may_tear_families(regions: Sequence[Region], sources: Sequence[Region], holes: Sequence[Region]) -> bool:
+    """Return True if some keys of the named families may go back to an earlier state than others."""
+    area = Region(region_id=0, start_key=CATALOG_KEY, end_key=AREA_END)
+    if not any(map(area.overlaps, regions)):
+        return False
+    is_recovered_whole = not without(key_ranges([area]), key_ranges(regions))
+    return not is_recovered_whole or sum(map(area.overlaps, sources)) > 1 or any(map(area.overlaps, holes))
 
 
 @dataclass(frozen=True, slots=True)
