@@ -19,7 +19,7 @@ from nokv.errors import UsageError
 try:
     import pyarrow as pa
 except ModuleNotFoundError:
-    raise UsageError("columns need pyarrow", hint='pip install "nokv[parquet]"') from None
+    raise UsageError("columns need pyarrow", hint="pip install pyarrow") from None
 
 BATCH_ROWS = 1 << 15
 BATCH_BYTES = 8 << 20
