@@ -1,7 +1,7 @@
 """Fills the buffers of Arrow arrays from pages of rows, for `columns`, SQL and exports (nokv/api/schema/columns.py).
 
-The reader of fields finds and converts each value, so a column has exactly what `scan(fields=)` yields. A plain text is copied
-from the row without becoming an object. Any other scalar is an object only until it has been written to its buffer.
+The reader of fields finds and converts each value, so a column has exactly what `scan(fields=)` yields. Plain texts and short
+numbers go from the row to their buffer directly. Any other scalar is an object only until it has been written to its buffer.
 
 This module does not link against Arrow. It makes the buffers that Arrow's format defines, and pyarrow wraps them without a copy.
 """
@@ -18,6 +18,7 @@ from libc.stdint cimport INT32_MAX, int32_t, int64_t, uint8_t
 from libc.string cimport memcmp, memcpy
 
 from nokv._ext.typed.fields cimport AS_JSON, AS_TEXT, COLUMNS_MAX, Column, FieldReader
+from nokv._ext.typed.numbers cimport parse_integer, parse_short_number
 from nokv._ext.typed.tokens cimport Span, skip_printable
 
 from datetime import UTC, timedelta
@@ -58,7 +59,7 @@ cdef class Array:
     cdef Column column
     cdef Py_ssize_t number
     cdef tuple members                  # those of an enum of texts as UTF-8, or None
-    cdef bint copies_text
+    cdef bint copies_text, parses_numbers
     cdef bytearray validity, values     # `values` has the offsets of texts and binaries
     cdef bytearray data
     cdef readonly list objects
@@ -70,6 +71,7 @@ cdef class Array:
         self.column, self.number, self.storage = column, number, STORAGES.get(type.name, OBJECTS)
         self.validity, self.values, self.data = bytearray(), bytearray(sizeof(int32_t)), bytearray()
         self.objects = [] if self.storage == OBJECTS else None
+        self.parses_numbers = self.storage in (INTEGERS, FLOATS) and column.form == AS_JSON and column.convert is None and not type.members
         if self.storage == TEXTS and column.convert is None and column.form in (AS_JSON, AS_TEXT):
             self.copies_text = len(type.members) <= MEMBERS_COMPARED_MAX
             self.members = tuple([member.encode() for member in type.members]) or None
@@ -83,7 +85,12 @@ cdef class Array:
     cdef inline int put_span(self, Py_ssize_t at, Span span) except -1:
         cdef const char* start = span.start
         cdef const char* end = start + span.size
-        if self.copies_text:
+        cdef char* values = PyByteArray_AS_STRING(self.values)
+        if self.parses_numbers:
+            if parse_integer(span, <int64_t*>values + at) if self.storage == INTEGERS else parse_short_number(span, <double*>values + at):
+                set_bit(<uint8_t*>PyByteArray_AS_STRING(self.validity), at, True)
+                return 0
+        elif self.copies_text:
             if self.column.form == AS_TEXT:
                 if skip_printable(start, end) == end:
                     return self.put_bytes(at, start, span.size)

@@ -14,6 +14,7 @@ from cpython.unicode cimport PyUnicode_DecodeUTF8
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memcmp, memset
 
+from nokv._ext.typed.numbers cimport SHORT_DIGITS_MAX, parse_integer, parse_short_number
 from nokv._ext.typed.tokens cimport (
     Members, Span, is_null, is_space, next_member, open_members, skip_printable, skip_space, skip_string, skip_value, span_between,
 )
@@ -27,7 +28,6 @@ cdef extern from "Python.h":
 import_datetime()
 
 cdef enum:
-    SHORT_DIGITS_MAX = 18               # an integer of this length fits into 64 bits
     SHOWN_BYTES = 60
 
 cdef object UTC_ZONE = UTC, scanstring = json.decoder.scanstring
@@ -135,7 +135,7 @@ cdef class Kind:
             item = text_of(span)
         elif self.sort == INTEGER and parse_integer(span, &number):
             item = number
-        elif self.sort == NUMBER and parse_number(span, &real):
+        elif self.sort == NUMBER and (parse_short_number(span, &real) or parse_number(span, &real)):
             return real
         elif self.sort == BOOLEAN and (spells(span, b"true") or spells(span, b"false")):
             return span.size == 4
@@ -409,22 +409,6 @@ cdef inline const char* skip_digits(const char* p, const char* end) noexcept:
     while p < end and c"0" <= p[0] <= c"9":
         p += 1
     return p
-
-
-cdef inline bint parse_integer(Span span, int64_t* number) noexcept:
-    """Parse an integer that is not quoted. Return False if it is anything else, or too long."""
-    cdef bint is_negative = span.size > 0 and span.start[0] == c"-"
-    cdef const char* digits = span.start + is_negative
-    cdef Py_ssize_t at, count = span.size - is_negative
-    cdef int64_t total = 0
-    if not 0 < count <= SHORT_DIGITS_MAX or (digits[0] == c"0" and count > 1):
-        return False
-    for at in range(count):
-        if not c"0" <= digits[at] <= c"9":
-            return False
-        total = total * 10 + (digits[at] - c"0")
-    number[0] = -total if is_negative else total
-    return True
 
 
 cdef bint parse_number(Span span, double* number) except -1:

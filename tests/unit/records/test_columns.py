@@ -1,6 +1,7 @@
 """`columns` has the values of the records, with real types, and feeds DuckDB, Polars and pandas."""
 
 import json
+import random
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
@@ -68,3 +69,16 @@ def test_other_libraries_read_the_columns(nokv_db, library):
     else:
         found = list(rows.read_pandas()[["id", "text", "at"]].itertuples(index=False, name=None))
     assert found == [(record.id, record.text, record.at) for record in records]
+
+
+def test_numbers_are_rounded_as_python_rounds_them(nokv_db):
+    rng = random.Random(1)
+    texts = ["-0.0", "0", "-7"]
+    for _ in range(2000):
+        fraction = "".join(rng.choices("0123456789", k=rng.randint(1, 16)))
+        texts.append(f"{rng.choice(['', '-'])}{rng.randrange(10 ** rng.randint(0, 12))}.{fraction}")
+    view = nokv_db.declare("numbers", key=str, value=float)
+    view.raw.put_many({b"%04d" % number: text.encode() for number, text in enumerate(texts)})
+    expected = [float(text).hex() for text in texts]
+    assert list(map(float.hex, view.columns("value").read_all()["value"].to_pylist())) == expected
+    assert list(map(float.hex, view.scan(fields="value", keys=False))) == expected

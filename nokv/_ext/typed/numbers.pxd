@@ -1,0 +1,47 @@
+"""Parses the usual spellings of JSON numbers, without making objects. kinds.pyx converts all others."""
+
+from libc.stdint cimport int64_t
+
+from nokv._ext.typed.tokens cimport Span
+
+cdef enum:
+    SHORT_DIGITS_MAX = 18               # an integer of this length fits into 64 bits
+    EXACT_DIGITS_MAX = 15               # and one of this length into a double
+
+cdef inline bint parse_integer(Span span, int64_t* number) noexcept nogil:
+    """Parse an integer that is not quoted. Return False if it is anything else, or too long."""
+    cdef bint is_negative = span.size > 0 and span.start[0] == c"-"
+    cdef const char* digits = span.start + is_negative
+    cdef Py_ssize_t at, count = span.size - is_negative
+    cdef int64_t total = 0
+    if not 0 < count <= SHORT_DIGITS_MAX or (digits[0] == c"0" and count > 1):
+        return False
+    for at in range(count):
+        if not c"0" <= digits[at] <= c"9":
+            return False
+        total = total * 10 + (digits[at] - c"0")
+    number[0] = -total if is_negative else total
+    return True
+
+cdef inline bint parse_short_number(Span span, double* number) noexcept nogil:
+    """Parse a number with few digits and no exponent. Return False for anything else.
+
+    Its digits and the power of ten are both exact, so their quotient is rounded correctly (Clinger's fast path)."""
+    cdef bint is_negative = span.size > 0 and span.start[0] == c"-"
+    cdef const char* digits = span.start + is_negative
+    cdef Py_ssize_t at, count = span.size - is_negative, point = 0
+    cdef int64_t total = 0, scale = 1
+    if not 0 < count <= EXACT_DIGITS_MAX or (digits[0] == c"0" and count > 1 and digits[1] != c"."):
+        return False
+    for at in range(count):
+        if c"0" <= digits[at] <= c"9":
+            total = total * 10 + (digits[at] - c"0")
+            scale *= 10 if point else 1
+        elif digits[at] == c"." and point == 0 and 0 < at < count - 1:
+            point = at
+        else:
+            return False
+    number[0] = <double>total / <double>scale
+    if is_negative:
+        number[0] = -number[0]
+    return True
