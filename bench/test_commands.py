@@ -52,6 +52,7 @@ ARGUMENTS = {
     "shared": "--seconds 0.1 --processes 2 --stores nokv lmdb",
     "slow_recovery": "--regions 10 --share 0.5",
     "space": "--mb 20 --stores NoKV",
+    "sql": "--records 5000 --rounds 1",
     "startup": "--runs 1",
     "steady": "--scale 0.01 --rounds 1",
     "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",

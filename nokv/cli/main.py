@@ -168,6 +168,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "scan": (".data.keys:scan", "List keys and values in order."),
         "keys": (".data.keys:keys", "List the keys that match a pattern."),
         "count": (".data.keys:count", "Count the keys in a range."),
+        "sql": (".data.sql:sql", "Answer an SQL query on the declared families."),
         "tail": (".data.tail:tail", "Print changes as they happen."),
         "families": (".data.space:families", "List the column families with their keys and bytes."),
         "family": (".data.family:family", "Create or drop a column family."),

@@ -34,6 +34,7 @@ _READ_ONLY = frozenset(
     {
         *("status", "list", "show", "dump", "check", "verify", "audit", "plan", "report", "digest", "export", "tail"),
         *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks", "commands"),
+        "sql",
     }
 )
 """A command that ends with one of these words does not change its target."""

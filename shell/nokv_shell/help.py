@@ -12,7 +12,7 @@ from nokv_shell.grammar import read
 from nokv_shell.target import target_options
 
 TOPICS = {
-    "data": "get exists put edit del ttl expire scan keys count tail",
+    "data": "get exists put edit del ttl expire scan keys count sql tail",
     "families": "families use family",
     "transaction": "begin commit rollback txn",
     "move data": "import export copy backup digest migrate",

@@ -1,0 +1,166 @@
+"""Runs a query with DuckDB on the declared families of one snapshot.
+
+DuckDB sees each family as a pyarrow dataset. It asks a dataset for a new scanner wherever the query reads the table,
+and names the columns that it needs there. So a self-join gets two scans, and no other field is converted.
+
+DuckDB would also hand its filters to the scanner, whose comparisons differ from those of SQL, for example for NaN. Each
+table is therefore a view with a LIMIT, below which no optimizer may move a filter.
+"""
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from nokv._ext.typed.entries import Keeper
+from nokv.api.hidden import DECLARATIONS, RECORDS_FAMILY
+from nokv.api.questions import pages_of
+from nokv.api.schema.keepers import load_keepers
+from nokv.api.schema.model import Phase
+from nokv.api.schema.reading import FieldReads
+from nokv.errors import InvariantError, NotFound, NotSupported, UsageError
+
+try:
+    import duckdb
+    import pyarrow.dataset
+except ModuleNotFoundError:
+    raise UsageError("sql needs DuckDB and pyarrow", hint='pip install "nokv[sql]"') from None
+
+from nokv.api.schema.columns import Columns
+
+RESULT_ROWS = 8192
+ALL_ROWS = 1 << 61
+SETTINGS = {
+    "enable_external_access": False,
+    "autoinstall_known_extensions": False,
+    "autoload_known_extensions": False,
+    "allow_community_extensions": False,
+    "allow_persistent_secrets": False,
+    "python_enable_replacements": False,
+    "lock_configuration": True,
+}
+"""With these a query reaches no file, host or extension, and cannot change that. They are applied in this order."""
+QUESTIONS = ("SELECT", "EXPLAIN")
+
+
+@contextmanager
+def answer(snapshot: Any, query: str, *, memory_mib: int) -> Iterator[Any]:
+    """Yield the result as a `pyarrow.RecordBatchReader`, which may be read inside the `with` block.
+
+    Work that needs more than `memory_mib` continues in a private temporary folder."""
+    keepers = _declared(snapshot)
+    failures: list[BaseException] = []  # DuckDB passes on only the text of a scan's error.
+    with tempfile.TemporaryDirectory(prefix="nokv-sql-") as folder, closing(_connect(folder, memory_mib)) as connection:
+        try:
+            _check_is_question(connection, query)
+            for name in _named_in(query, keepers):
+                table = _Table(snapshot.family(name), keepers[name], failures)
+                connection.register(name, connection.from_arrow(table).limit(ALL_ROWS))
+            yield connection.sql(query).to_arrow_reader(RESULT_ROWS)
+        except (duckdb.Error, pyarrow.ArrowException, OSError, RuntimeError) as error:
+            if failures:
+                raise failures[0] from None
+            if isinstance(error.__cause__, KeyboardInterrupt):
+                raise error.__cause__ from None
+            if getattr(error, "errno", None):  # such as a closed pipe
+                raise
+            raise _explained(error, keepers) from None
+
+
+def _declared(snapshot: Any) -> dict[str, Keeper]:
+    try:
+        hidden = snapshot.family(RECORDS_FAMILY)
+    except NotFound, NotSupported:
+        return {}
+    return {
+        name: keeper
+        for name, keeper in load_keepers(hidden.scan(prefix=DECLARATIONS)).items()
+        if keeper is not None and (keeper.refusal is not None or keeper.declaration.phase is Phase.DECLARED)
+    }
+
+
+def _connect(folder: str, memory_mib: int) -> Any:
+    connection = duckdb.connect(":memory:", config={"temp_directory": folder, "memory_limit": f"{memory_mib}MiB"})
+    connection.execute("SET enable_progress_bar = false")
+    for name, value in SETTINGS.items():
+        connection.execute(f"SET {name} = {value}")
+    return connection
+
+
+def _check_is_question(connection: Any, query: str) -> None:
+    statements = connection.extract_statements(query)
+    if len(statements) != 1:
+        raise UsageError(f"sql takes one statement, not {len(statements)}", hint="run the command once for each")
+    # DuckDB expands a query with a PIVOT into several statements.
+    if statements[0].type.name not in (*QUESTIONS, "MULTI"):
+        raise UsageError("sql only reads, so it takes only a SELECT", hint="put, patch, del and import change records")
+
+
+def _named_in(query: str, keepers: dict[str, Keeper]) -> list[str]:
+    """Return the families that a query may read, or else all that can be read, as for SHOW TABLES."""
+    names = [name for name in keepers if name.replace('"', '""').lower() in query.lower()]
+    names = names or [name for name, keeper in keepers.items() if keeper.refusal is None]
+
+    # SQL ignores case, so of several such names only the one that the query spells can be a table.
+    tables: dict[str, str] = {}
+    for name in names:
+        other = tables.setdefault(name.lower(), name)
+        if other != name and name in query:
+            if other in query:
+                problem = f"SQL cannot tell the families {other!r} and {name!r} apart"
+                raise UsageError(problem, hint="nokv copy --to-family gives one of them another name")
+            tables[name.lower()] = name
+    return list(tables.values())
+
+
+def _explained(error: Exception, keepers: dict[str, Keeper]) -> UsageError:
+    message, _, _position = str(error).partition("\n\nLINE ")
+    hint = "DESCRIBE TABLE lists the columns; the dialect is DuckDB's"
+    if isinstance(error, duckdb.CatalogException) and "Table with name" in message:
+        message, _, _suggestion = message.partition("\n")
+        hint = f"the tables are the declared families: {', '.join(keepers) or 'there is none'}"
+    elif isinstance(error, duckdb.PermissionException) or "extension" in message.lower():
+        message, _, _advice = message.partition("\n")
+        hint = "sql reads only the database, and loads no extension; export the records to combine them with files"
+    elif "Out of Memory" in message:
+        message, _, _advice = message.partition("\n")
+        hint = "--memory-mib allows more"
+    return UsageError(" ".join(message.split()), hint=hint)
+
+
+class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
+    """One family, with as much of a dataset's interface as DuckDB uses."""
+
+    def __init__(self, family: Any, keeper: Keeper, failures: list[BaseException]) -> None:
+        if keeper.refusal is not None:
+            raise keeper.refusal()
+        self._family = family
+        self._failures = failures
+        self._columns = Columns(FieldReads(keeper.declaration.schema), ())
+        if self._columns.must_learn:
+            any(map(self._columns.learn, pages_of(family.scan())))
+
+    @property
+    def schema(self) -> Any:
+        return self._columns.schema
+
+    def scanner(self, columns: list[str] | None = None, filter: object = None) -> _Scanner:
+        if filter is not None:
+            raise InvariantError("DuckDB has moved a filter below a LIMIT")
+        selected = self._columns.select(columns or ())
+        return _Scanner(pyarrow.RecordBatchReader.from_batches(selected.schema, self._batches(selected)))
+
+    def _batches(self, selected: Columns) -> Iterator[Any]:
+        try:
+            yield from selected.batches(pages_of(self._family.scan()))
+        except (Exception, KeyboardInterrupt) as error:
+            self._failures.append(error)
+            raise
+
+
+class _Scanner:
+    def __init__(self, reader: Any) -> None:
+        self._reader = reader
+
+    def to_reader(self) -> Any:
+        return self._reader
