@@ -7,6 +7,7 @@ transaction, whose own writes it then shows, or into a snapshot.
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import Callable, Mapping
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from nokv._ext.typed.scans import WrappedScan
@@ -187,6 +188,16 @@ class IndexView[K, V](_IndexView[K, V], Questions):
         for pair in self._rows((None, None, self._found(values), None), False, 1, "pairs", options):
             return self._view._codec.pair_of(pair)
         return None
+
+    def __len__(self) -> int:
+        return self.count()
+
+    def __bool__(self) -> bool:
+        return True  # Otherwise `if index:` would count all entries.
+
+    def __reduce__(self) -> Any:
+        """Pickle the index with the view of its family."""
+        return methodcaller("index", self.name), (self._view,)
 
     def __iter__(self) -> WrappedScan[K]:
         return self.scan(values=False)

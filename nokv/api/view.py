@@ -187,7 +187,8 @@ class View[K, V]:
             if data is None:
                 raise NotFound(f"no key {key!r}")
             record = patched(self._codec.value_at(stored, data), fields)
-            return as_bytes(self._codec.value_bytes(record), "value"), record
+            value = as_bytes(self._codec.value_bytes(record), "value")
+            return value, self._codec.value_at(stored, value)  # as a later read returns it
 
         return patch
 

@@ -39,6 +39,8 @@ def patched(record: Any, fields: Mapping[str, Any]) -> Any:
     if isinstance(record, dict):
         return record | changes
     try:
+        if hasattr(record, "model_validate"):  # A copy of a pydantic model would skip its validators.
+            return type(record).model_validate(dict(record) | changes, by_alias=False, by_name=True)
         return copy.replace(record, **changes)
     except (TypeError, ValueError) as error:
         raise UsageError(f"{record!r:.100} cannot be given the fields {', '.join(changes)}: {error}") from error

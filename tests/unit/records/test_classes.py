@@ -1,0 +1,124 @@
+"""Declared families work with the classes, the options and the handles that programs have."""
+
+import enum
+import pickle
+import threading
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import NamedTuple, NotRequired, TypedDict
+
+import pydantic
+import pytest
+
+import nokv
+from tests.unit.records.issues import INDEXES, START, Issue, issue
+
+
+class Account(pydantic.BaseModel, frozen=True):
+    id: int | None = None
+    email: pydantic.constr(to_lower=True) = pydantic.Field(alias="eMail")
+    credit: int = pydantic.Field(0, ge=0)
+
+
+class Size(enum.StrEnum):
+    SMALL = "small"
+    LARGE = "large"
+
+
+@dataclass
+class Box:
+    id: int
+    size: Size = Size.SMALL
+    side: float = 1.0
+    volume: float = field(init=False)
+
+    def __post_init__(self):
+        self.volume = self.side**3
+
+
+class Row(TypedDict):
+    name: str
+    rank: NotRequired[int]
+
+
+class Edge(NamedTuple):
+    source: int
+    target: int
+
+
+@pytest.fixture
+def db(memory_path):
+    with nokv.open(memory_path) as opened:
+        yield opened
+
+
+def test_patch_runs_the_validators_of_a_model(db):
+    accounts = db.declare("accounts", key="id", value=Account, indexes={"email": "email"})
+    number = accounts.add(Account(eMail="ada@example.com"))
+    assert accounts.patch(number, email="GRACE@example.com") == Account(id=number, eMail="grace@example.com")
+    with pytest.raises(nokv.UsageError, match="credit"):
+        accounts.patch(number, credit=-1)
+    with pytest.raises(nokv.UsageError, match="its key"):
+        accounts.patch(number, id=number + 1)
+    assert accounts.index("email").find("grace@example.com") == (number, accounts[number])
+
+
+def test_patch_returns_the_record_as_it_is_stored(db):
+    boxes = db.declare("boxes", key="id", value=Box, indexes={"volume": "volume"})
+    box = boxes.patch(boxes.add(Box(0)), size="large", side=2)
+    assert box.size is Size.LARGE and type(box.side) is float
+    assert list(boxes.index("volume").scan(8, keys=False)) == [box]
+
+
+def test_a_missing_field_of_a_typed_dict_sorts_first(db):
+    rows = db.declare("rows", key="name", value=Row, indexes={"rank": nokv.Index("rank", unique=True)})
+    rows.put_many({"a": {"name": "a", "rank": -5}, "b": {"name": "b"}, "c": {"name": "c"}})
+    assert list(rows.index("rank")) == ["b", "c", "a"]
+    assert rows.index("rank").count(prefix=(None,)) == 2
+
+
+def test_the_parts_of_a_key_can_be_indexed(db):
+    edges = db.declare("edges", key=Edge, value=bytes, indexes={"back": "target"})
+    edges.put_many({Edge(1, 2): b"", Edge(3, 2): b"", Edge(2, 1): b""})
+    assert list(edges.index("back").scan(prefix=2, values=False)) == [Edge(1, 2), Edge(3, 2)]
+    assert {target: each.count for target, each in edges.index("back").summary(by="target").items()} == {1: 1, 2: 2}
+
+
+def test_an_index_does_not_compare_datetimes_with_and_without_a_zone(db):
+    issues = db.declare("issues", key="id", value=Issue, indexes={"updated": "updated"})
+    issues.add(issue(1))
+    with pytest.raises(nokv.UsageError, match="time zone"):
+        issues.index("updated").count(datetime(2025, 1, 1, tzinfo=UTC))
+
+
+def test_a_read_only_handle_declares_what_exists_and_can_be_pickled(db):
+    db.declare("issues", key="id", value=Issue, indexes=INDEXES).add(issue(1))
+    with nokv.open(db.path, read_only=True) as reader:
+        issues = reader.declare("issues", key="id", value=Issue, indexes={"board": INDEXES["board"]})
+        board = pickle.loads(pickle.dumps(issues.index("board")))  # noqa: S301
+        assert list(board.scan()) == [(1, issue(1))] and len(board) == 1
+        with pytest.raises(nokv.ReadOnly):
+            reader.declare("issues", key="id", value=Issue, indexes={"points": "points"})
+
+
+def test_declaring_again_writes_nothing(db):
+    db.declare("issues", key="id", value=Issue, indexes=INDEXES)
+    sequence = db.sequence
+    db.declare("issues", key="id", value=Issue, indexes=INDEXES)
+    db.declare("issues", key="id", value=Issue)
+    assert db.sequence == sequence
+
+
+def test_threads_never_get_the_same_number(db):
+    issues = db.declare("issues", key="id", value=Issue, indexes={"project": "project"})
+    numbers = []
+
+    def add_some():
+        numbers.extend([issues.add(Issue(0, "web", "same", START)) for _ in range(300)])
+
+    threads = [threading.Thread(target=add_some) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert sorted(numbers) == list(issues.index("project")) and len(numbers) == 1200
