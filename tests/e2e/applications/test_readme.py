@@ -41,7 +41,7 @@ def blocks(page: str, language: str) -> list[str]:
 def test_the_recipes_are_short_and_run(tmp_path: Path, environment: dict[str, str]) -> None:
     recipes = blocks("recipes.md", "python")
     assert len(recipes) == 5 and all(len(recipe.splitlines()) < 30 for recipe in recipes)
-    pages = ["\n".join(blocks(page, "python")) for page in ("typed.md", "watching.md")]
+    pages = ["\n".join(blocks(page, "python")) for page in ("typed.md", "records.md", "watching.md")]
     for text in [*recipes, *pages]:
         (tmp_path / "recipe.py").write_text(text)
         subprocess.run([sys.executable, "recipe.py", "file:app"], cwd=tmp_path, env=environment, check=True, timeout=60)
