@@ -35,8 +35,7 @@ SILENCE_S_MAX = 900.0
 CHAINS_WATCHED = 3
 """This many of a history's newest chains are read to find the one that reaches furthest."""
 
-VERSION = 2  # an object without stretches has version 1
-RECORDS_VERSION = 3  # that of an object which names the family of declarations, so that no earlier release replays it
+VERSION = 2  # an object without stretches and declarations has version 1, which release 0.10.0 reads
 BODY_BYTES_MAX = (2 << 30) + (64 << 20)  # the largest write batch, and what was collected before it
 _MAGIC = b"NoKVCHG\0"
 _PREFIX = struct.Struct("<8sI")  # magic, checksum of the rest
@@ -319,10 +318,11 @@ def encode_changes(
         data = b"".join(map(encode_stretch, stretches))
         parts += [_ENTRY.pack(_STRETCHES, 0, len(data)), data]
     body = b"".join(parts)
-    version = VERSION if stretches else 1
-    if any(isinstance(content, dict) and RECORDS_FAMILY in content for _, content in entries):
-        version = RECORDS_VERSION
-    checked = _HEADER.pack(version, before, after, len(body), len(path)) + path.encode()
+    has_declarations = any(isinstance(content, dict) and RECORDS_FAMILY in content for _, content in entries)
+    checked = (
+        _HEADER.pack(VERSION if stretches or has_declarations else 1, before, after, len(body), len(path))
+        + path.encode()
+    )
     checked += zstandard.ZstdCompressor(level=1).compress(body)
     return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
 
@@ -333,10 +333,8 @@ def decode_changes(data: bytes, path: str, where: str) -> Changes:
     if len(data) < path_at or _PREFIX.unpack_from(data) != (_MAGIC, crc32c(memoryview(data)[_PREFIX.size :])):
         raise Corruption("an object of changes is cut off or has changed", path=where)
     version, before, after, size, path_size = _HEADER.unpack_from(data, _PREFIX.size)
-    if not 1 <= version <= RECORDS_VERSION:
-        raise Corruption(
-            "unknown format of changes", path=where, expected=RECORDS_VERSION, found=version, hint="upgrade nokv"
-        )
+    if not 1 <= version <= VERSION:
+        raise Corruption("unknown format of changes", path=where, expected=VERSION, found=version, hint="upgrade nokv")
     if (own_path := data[path_at : path_at + path_size]) != path.encode():
         raise Corruption(f"this object of changes was stored as {own_path[:200]!r}", path=where)
     try:

@@ -66,6 +66,7 @@ class ClusterReader:
         self._tls = load_tls(tls_dir)
         self._pages = read_ahead(store, ())
         self.seen = ContentDigest()
+        self.may_lack_writes = False
         try:
             # The present timestamp is needed in any case, because `at` is checked against it.
             self.timestamp = self._run(store.pin(renew_ms=HOLD_MS))

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
+import nokv
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.building import building
 from nokv.backup.bulk import FamilyRow, write_database
 from nokv.backup.transfer.bulk import StageProgress
@@ -58,7 +60,14 @@ def collapse(
     with building(workdir, OsFiles()) as partial:
         # A version token from the cluster must not match one of the new directory.
         write_origin(OsFiles(), partial, time.time_ns() // 1000)
-        return _copy(source, partial, say, progress)
+        copy = _copy(source, partial, say, progress)
+        if source.may_lack_writes and RECORDS_FAMILY in source.families:  # Its regions may be of different times.
+            from nokv.api.schema.driving import finish
+            from nokv.api.schema.losses import rebuild_all
+
+            with nokv.open(partial, create=False, single_machine=True) as db:
+                finish(rebuild_all(db, say))
+        return copy
 
 
 def _copy(

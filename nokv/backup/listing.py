@@ -19,8 +19,6 @@ from nokv.errors import Corruption
 
 BACKUP_FILE = "BACKUP.json"
 FORMAT = 5
-RECORDS_FORMAT = 6
-"""The format of a backup with declarations, so that no earlier release restores it. It has the fields of FORMAT."""
 HISTORIES_FORMAT = 4
 """The first format that records the history of a backup."""
 EARLIER = "earlier"
@@ -198,10 +196,8 @@ def decode_backup(data: bytes, path: str) -> Backup:
         version, body, found = document["format"], document["backup"], document["crc32c"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
-    if type(version) is not int or version not in range(1, RECORDS_FORMAT + 1):
-        raise Corruption(
-            "unknown format of a backup", path=path, expected=RECORDS_FORMAT, found=version, hint="upgrade nokv"
-        )
+    if type(version) is not int or version not in range(1, FORMAT + 1):
+        raise Corruption("unknown format of a backup", path=path, expected=FORMAT, found=version, hint="upgrade nokv")
     if not isinstance(body, dict) or found != f"{json_checksum(body):08x}":
         raise Corruption("the checksum of a backup's list is wrong", path=path, found=found)
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
 
-from nokv.api.hidden import RECORDS_FAMILY
 from nokv.backup.background import Ports, has_ended, result_of
 from nokv.backup.catalog import (
     ABANDONED,
@@ -34,16 +33,7 @@ from nokv.backup.catalog import (
 )
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
 from nokv.backup.history import CLOCK_STEP_MS, RESTORE, Histories
-from nokv.backup.listing import (
-    BACKUP_FILE,
-    RECORDS_FORMAT,
-    RUNS_FORMAT,
-    Backup,
-    BackupFile,
-    encode_backup,
-    id_time,
-    run_file,
-)
+from nokv.backup.listing import BACKUP_FILE, RUNS_FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
 from nokv.backup.placement import Sighting, place
 from nokv.backup.runs import RunKeys
 from nokv.backup.storage import Archived, Storage, holds, read_checked, write_once
@@ -261,8 +251,6 @@ class Upload:
         fields |= {"name": self._name, "private": self._private, "digest": seen.digest, "keys": keys}
         epoch = self._epoch(seen.kind, history.id, cluster_now)
         listed = Backup(self.id, created_ms, seen.kind, (*links, *self._files), epoch=epoch, history=history, **fields)
-        if RECORDS_FAMILY in listed.families:
-            listed = replace(listed, format=RECORDS_FORMAT)
         data = encode_backup(listed)
         self._store(BACKUP_FILE, [data], len(data))
 
