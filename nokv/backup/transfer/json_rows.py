@@ -101,7 +101,7 @@ def _field_source(text: str, name: str) -> str:
     return text[start : _end_of_value(text, start)]
 
 
-def _json_row(row: dict[str, Any], text: str, *, drop_fields: bool) -> Row:
+def json_row(row: dict[str, Any], text: str, *, drop_fields: bool) -> Row:
     """Convert an object with the fields `key` and `value`, which was parsed from `text`."""
     key, value = _as_bytes(row["key"]), _as_bytes(row["value"])
     if key is None:
@@ -142,7 +142,7 @@ def _any_json_row(row: Any, text: str, keys: KeyColumns | None, *, drop_fields: 
     if keys is not None:
         key, value, expiry = _keyed_json_row(row, text, keys)
     elif type(row) is dict and "key" in row and "value" in row:
-        key, value, expiry = _json_row(row, text, drop_fields=drop_fields)
+        key, value, expiry = json_row(row, text, drop_fields=drop_fields)
     else:
         raise _WrongShape(text)
     check_sizes(key, value)

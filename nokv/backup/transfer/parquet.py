@@ -75,6 +75,7 @@ class ReadOptions:
     partition_types: dict[str, str]
     warn: Callable[[str], None]
     drop_fields: bool = False  # a column that would not be stored is left out, instead of refused
+    marks_bytes: bool = False  # in the object of a row, a cell of bytes is {"b64": ...}, and not only its base64
 
 
 class _Column(NamedTuple):
@@ -83,6 +84,11 @@ class _Column(NamedTuple):
     """Arrow's description of the column."""
     leaves: list[Any]
     """Parquet's description of its leaves."""
+
+    def is_binary(self) -> bool:
+        kind = self.field.type
+        is_plain = not pyarrow.types.is_nested(kind) and self.leaves[0].logical_type.type == "NONE"
+        return is_plain and "binary" in str(kind)
 
     def has_int96(self) -> bool:
         return any(leaf.physical_type == "INT96" for leaf in self.leaves)
@@ -98,7 +104,7 @@ def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[lis
         with _as_usage_error(name):
             file = _File(raw, name, options.columns)
             names = _wanted_columns(file.names, file.index_names, file.pandas_types(), name, options)
-            yield from file.rows(names, constants={}, keys=options.keys)
+            yield from file.rows(names, constants={}, options=options)
 
 
 def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[Row]]:
@@ -143,7 +149,7 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
                 for name, text in part.cells.items()
                 if text is not None and name not in file.names
             }
-            yield from file.rows(names, cells, options.keys)
+            yield from file.rows(names, cells, options)
 
 
 @contextlib.contextmanager
@@ -205,8 +211,9 @@ class _File:
                     types[str(column.get("name") or column.get("field_name"))] = kind
         return types
 
-    def rows(self, names: list[str], constants: dict[str, str], keys: KeyColumns | None) -> Iterator[list[Row]]:
+    def rows(self, names: list[str], constants: dict[str, str], options: ReadOptions) -> Iterator[list[Row]]:
         """Yield rows with the columns `names`. Those that the file lacks have the JSON text in `constants`, or null."""
+        keys = options.keys
         quoted_names = [quote(name).encode() for name in names]
         number = 0  # the rows so far
         for batch, batch_in_ns in self._batches():
@@ -223,6 +230,8 @@ class _File:
                     texts[name] = plain[name] = cells
                     continue
                 texts[name] = self._cells(array, name, number)
+                if options.marks_bytes and column.is_binary():
+                    texts[name] = [text if text == NULL else f'{{"b64": {text}}}' for text in texts[name]]
                 if batch_in_ns is not None and column.has_int96():
                     texts_in_ns = self._cells(batch_in_ns.column(column.position), name, number)
                     texts[name] = list(map(_with_nanoseconds, texts[name], texts_in_ns, strict=True))

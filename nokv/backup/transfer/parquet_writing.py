@@ -41,7 +41,7 @@ def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool]
         kinds.append(pyarrow.int64())
     schema = pyarrow.schema(zip(COLUMNS, kinds, strict=False))
     count = 0
-    with pyarrow.parquet.ParquetWriter(stream, schema, compression="zstd", write_page_checksum=True) as writer:
+    with _writer(stream, schema) as writer:
         columns: list[list[Any]] = [[] for _ in kinds]  # the arrays of the current group, one for each page
 
         def write_group() -> None:
@@ -63,6 +63,32 @@ def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool]
         if columns[0]:
             write_group()
     return count
+
+
+def write_batches(
+    batches: Iterable[tuple[Any, list[int | None]]], schema: Any, expiry_column: str | None, stream: BinaryIO
+) -> int:
+    """Write record batches, each with the expiry times of its rows, and return the number of rows."""
+    if expiry_column is not None:
+        schema = schema.append(pyarrow.field(expiry_column, pyarrow.int64()))
+    count = 0
+    with _writer(stream, schema) as writer:
+        group: list[Any] = []
+        for batch, expiries in batches:
+            if expiry_column is not None:
+                batch = batch.append_column(expiry_column, pyarrow.array(expiries, pyarrow.int64()))
+            group.append(batch)
+            count += len(batch)
+            if sum(map(len, group)) >= GROUP_ROWS_MAX or sum(each.nbytes for each in group) >= GROUP_BYTES:
+                writer.write_table(pyarrow.Table.from_batches(group))
+                group.clear()
+        if group:
+            writer.write_table(pyarrow.Table.from_batches(group))
+    return count
+
+
+def _writer(stream: BinaryIO, schema: Any) -> Any:
+    return pyarrow.parquet.ParquetWriter(stream, schema, compression="zstd", write_page_checksum=True)
 
 
 def _cut_into_groups(pages: Iterable[list[Row]]) -> Iterator[tuple[list[Row], bool]]:

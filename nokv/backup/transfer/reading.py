@@ -111,7 +111,7 @@ def is_cut(text: str) -> bool:
     return len(text) == LONG_LINE_CHARACTERS and not text.endswith("\n")
 
 
-def located_error(name: str, line: int, kind: str, error: BaseException, text: str = "") -> UsageError:
+def located_error(name: str, line: int | str, kind: str, error: BaseException, text: str = "") -> UsageError:
     """Return the error for the user, with the file, the line and a hint. `text` is the line's text, if it is known."""
     hint = getattr(error, "hint", "")
     what = str(error)

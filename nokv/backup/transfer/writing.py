@@ -48,7 +48,7 @@ def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, termin
     for page in pages_of(rows):
         if as_array:
             stream.write(",\n" if count else "[\n")
-        text = json_rows(page, b",\n" if as_array else b"\n", _binary_json)
+        text = json_rows(page, b",\n" if as_array else b"\n", binary_json)
         stream.write(printable_json(text) if terminal else text)
         if not as_array:
             stream.write("\n")
@@ -58,7 +58,7 @@ def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, termin
     return count
 
 
-def _binary_json(value: bytes) -> str:
+def binary_json(value: bytes) -> str:
     return f'{{"b64": "{base64.b64encode(value).decode("ascii")}"}}'
 
 

@@ -1,10 +1,12 @@
 """`nokv export`: write the keys and values of a directory or a cluster to a file that `nokv import` reads back."""
 
 from collections.abc import Iterator
-from typing import BinaryIO, cast
+from functools import partial
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
 
+from nokv.api.hidden import check_not_hidden
 from nokv.backup.transfer.bulk import BulkRows
 from nokv.backup.transfer.destination import check_format, promised_format, writing
 from nokv.backup.transfer.rows import KIND_NAMES, CellEncoder, Row, kind_of, write_rows
@@ -16,6 +18,9 @@ from nokv.cli.target import Target, open_target, target_options, timeout_option
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.engine.directory.privacy import is_private
 from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.api.schema.reading import FieldReads
 
 
 @click.command()
@@ -37,6 +42,7 @@ from nokv.errors import UsageError
     is_flag=True,
     help="Write the text of every CSV cell as it is stored. A spreadsheet may then evaluate it as a formula.",
 )
+@click.option("--raw", is_flag=True, help="Write the stored keys and values of a declared family, and not its fields.")
 @notation_options
 @timeout_option
 def export(
@@ -49,12 +55,16 @@ def export(
     kind: str | None,
     bom: bool,
     verbatim: bool,
+    raw: bool,
     timeout_s: float,
 ) -> None:
     """Write keys and values in key order to FILE (- for standard output), as JSON, CSV or Parquet.
 
+    A declared family gets a column for each field and for each part of the key, with their types in Parquet.
+    `nokv import` reads that into a family with the same declaration.
+
     A name that ends in .gz is compressed, and one that stands for another format, such as .xlsx or .zip, is refused.
-    `nokv import` reads the file back byte for byte. A CSV cell that a spreadsheet would evaluate as a formula is
+    `nokv import` reads keys and values back exactly. A CSV cell that a spreadsheet would evaluate as a formula is
     prefixed with text: or written as b64:..., and a warning counts such cells. For programs other than spreadsheets,
     use --verbatim, and import such a file with --verbatim too.
 
@@ -64,6 +74,7 @@ def export(
     A file holds one column family. If named families have keys to export, --family must choose one, or "plain".
     """
     # 1. Turn --prefix, --start and --end into bytes. The stored keys decide whether a word is text or a typed key.
+    check_not_hidden(target.family or PLAIN_NAME)
     bounds: dict[str, bytes] = {}
     if (prefix, start, end) != (None, None, None):
         with select(target, write=False, timeout_s=timeout_s) as selection:
@@ -82,9 +93,13 @@ def export(
 
     # 3. Write the rows.
     encoder = CellEncoder(verbatim=verbatim)
-    with open_target(target, write=False, timeout_s=timeout_s) as db:
+    at = None if target.family in (None, PLAIN_NAME) else 0  # A declaration and its records need one snapshot.
+    with open_target(target, write=False, timeout_s=timeout_s, at=at) as db:
         if target.family is None:
             _refuse_other_families(db, bounds)
+        reads = None if raw else _fields_of(db)
+        if reads is not None:
+            from nokv.backup.transfer.record_writing import write_record_parquet, write_records
         private = target.workdir is None or is_private(target.workdir)
         with writing(file, private=private, force=force) as stream, ProgressLine() as line:
             shows_progress = line.shown and not stream.isatty()
@@ -96,14 +111,18 @@ def export(
             if kind == "parquet":
                 if bom or stream.isatty():
                     raise UsageError("Parquet is not text", hint="write it to a file or a pipe, without --bom")
-                # The schema comes before the rows, so a first pass finds out which columns hold only text.
-                text = text_columns(read("examined"))
-                expiring = db.expiring(**bounds)
-                rows = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
+                binary, expiring = cast(BinaryIO, stream.stream), db.expiring(**bounds)
+                if reads is not None:
+                    rows = write_record_parquet(read, reads, binary, expiring=expiring)
+                else:
+                    # The schema comes before the rows, so a first pass finds out which columns hold only text.
+                    text = text_columns(read("examined"))
+                    rows = write_parquet(read("exported"), binary, text, expiring=expiring)
             else:
                 stream.write("\ufeff" if bom else "")
                 expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # The header needs a column for that.
-                rows = write_rows(
+                write = write_rows if reads is None else partial(write_records, reads=reads)
+                rows = write(
                     read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
                 )
 
@@ -117,6 +136,23 @@ def export(
     if encoder.binary:
         caveat = ", which a verbatim import does not decode" if verbatim else ""
         note(f"warning  wrote {counted(encoder.binary, 'cell')} of binary data as b64:...{caveat}")
+
+
+def _fields_of(db: BulkRows) -> FieldReads | None:
+    """Return the reader of a declared family's columns, or None if its keys and values are exported as stored."""
+    if db.name == PLAIN_NAME:
+        return None
+    from nokv.api.schema.reading import FieldReads
+    from nokv.backup.transfer.declared import keeper_of_all_records
+    from nokv.backup.transfer.record_cells import table_columns
+
+    if (keeper := keeper_of_all_records(db)) is None:
+        return None
+    reads = FieldReads(keeper.declaration.schema)
+    if table_columns(reads) is None:
+        note(f"warning  columns cannot hold the rows of {db.name}, so they are written as keys and values")
+        return None
+    return reads
 
 
 def _refuse_other_families(db: BulkRows, bounds: dict[str, bytes]) -> None:

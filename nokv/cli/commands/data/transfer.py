@@ -7,6 +7,8 @@ then yields batches of rows. Only the whole file shows whether a key is repeated
 `_Loader` stores the first one, and a refused file changes nothing. With --keep-last, each batch is stored as it
 arrives. Storing is not atomic, because a file may be larger than memory, so an error says how many rows were stored.
 
+The rows for a declared family are converted and checked by its types (`nokv.backup.transfer.record_reading`).
+
 A dry run has `_DryRun` in the place of the target. A foreign source is the directory of another engine: LevelDB or
 RocksDB.
 """
@@ -19,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
@@ -27,6 +29,7 @@ import click
 
 from nokv._ext.text.pages import without_expiry
 from nokv.api.encodings import UNKNOWN, Note, encoding_of_bytes
+from nokv.api.hidden import check_not_hidden
 from nokv.api.literal import format_literal
 from nokv.backup.opening import require_readable
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
@@ -61,11 +64,13 @@ from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
 from nokv.cli.streams import is_input_a_script
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
+from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.entries import Keeper
     from nokv.api import Reader
 
 SKIPPED_FILES_SHOWN = 5
@@ -135,6 +140,8 @@ class _Source:
     layout: Layout
     partition_types: dict[str, str]
     keep_last: bool  # of several rows with one key the last is kept, instead of refusing the file
+    keeper: Keeper | None  # of the target, if that is a declared family
+    has_fields: bool  # the columns are those of that family
 
 
 def _stores_objects(layout: Layout) -> bool:
@@ -332,6 +339,7 @@ def _noting(stored: Callable[[], str]) -> Iterator[None]:
     is_flag=True,
     help="Store the whole row as a JSON object, with its number, from 0, as the key or as the last part of the key.",
 )
+@click.option("--raw", is_flag=True, help="Read stored keys and values, even if the family is declared.")
 @click.option("--keep-last", is_flag=True, help="Keep the last of several rows with one key, instead of stopping.")
 @click.option("--drop-fields", is_flag=True, help="Leave out the fields that would not be stored, instead of stopping.")
 @click.option("--header", is_flag=True, help="Take the first line of a CSV file as its header, even if it has numbers.")
@@ -375,6 +383,7 @@ def import_(
     quoted_cells: bool,
     key_column: tuple[str, ...],
     number_rows: bool,
+    raw: bool,
     keep_last: bool,
     drop_fields: bool,
     header: bool,
@@ -395,6 +404,9 @@ def import_(
     one column of text is encoded for `db.typed`. A directory of Parquet files is one table, to which subdirectories
     such as year=2023 add a column.
 
+    For a declared family, FILE has a column for each field and for each part of the key, as `nokv export` writes it.
+    Each cell is converted by its declared type, a missing column gets its default, and the indexes are kept.
+
     A CSV cell b64:... holds bytes. The prefix text: is removed if the rest starts with b64:, text: or a formula
     character (= + - @), which reverses the escaping of `nokv export`.
 
@@ -406,8 +418,14 @@ def import_(
     # 1. Check the options and the source, before anything is created.
     foreign_options = {"leveldb": from_leveldb, "rocksdb": from_rocksdb}
     foreign = {engine: path for engine, path in foreign_options.items() if path is not None}
-    names = _columns(columns, keyed=bool(key_column) or number_rows)
     folder = _check_source(file, foreign, ignore_log=ignore_table_log)
+    keeper = _keeper_at(target, timeout_s)
+    has_fields = False
+    if keeper is not None and not raw:
+        from nokv.backup.transfer.record_reading import reads_records
+
+        has_fields = reads_records(keeper, is_keyed=bool(key_column) or number_rows)
+    names = _columns(columns, keyed=bool(key_column) or number_rows or has_fields)
     if partition_types and folder is None:
         raise UsageError("--partition-type is for a directory of Parquet files", hint="leave it out")
     layout = Layout(
@@ -459,6 +477,8 @@ def import_(
                     layout=layout,
                     partition_types=partition_types,
                     keep_last=keep_last,
+                    keeper=keeper,
+                    has_fields=has_fields,
                 )
                 rows, kind = _import_file(db, source, repeats, target.workdir)
         finally:
@@ -488,6 +508,19 @@ def _report_import(
     emit("import", payload, output, lambda _: text)
 
 
+def _keeper_at(target: Target, timeout_s: float) -> Keeper | None:
+    """Return the keeper of the target's family, or None if that is not declared or does not exist yet."""
+    if target.family is None or target.family == PLAIN_NAME:
+        return None
+    check_not_hidden(target.family)
+    if target.workdir is not None and not (os.path.isdir(target.workdir) and os.listdir(target.workdir)):
+        return None
+    from nokv.backup.transfer.declared import keeper_of
+
+    with open_target(target._replace(family=None), write=False, timeout_s=timeout_s) as db:
+        return keeper_of(db.family(target.family)) if target.family in db.families() else None
+
+
 def _destination(opened: ExitStack, target: Target, timeout_s: float, confirm: str) -> BulkRows:
     """Open or create the target, and ask for confirmation if it has keys already."""
     db = opened.enter_context(open_target(target, write=True, timeout_s=timeout_s, create_family=True, create=True))
@@ -510,17 +543,21 @@ def _import_file(
 ) -> tuple[int, str]:
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
     file, layout = source.path, source.layout
-    loader = _Loader(db, layout.keys())
+    loader = _Loader(db, None if source.has_fields else layout.keys())
     odd_rows = OddRows()
     with _opened(source) as extent:
         try:
             with _noting(loader.so_far), packed_errors(file):
                 kind, batches = _file_batches(extent.file, source, _warn)
-                if kind in ("csv", "tsv") and _stores_objects(layout):
+                if kind in ("csv", "tsv") and _stores_objects(layout) and not source.has_fields:
                     batches = odd_rows.watch(batches)
                     if _guesses_header(layout):
                         batches = _with_header_checked(batches, odd_rows, file)
                 batches = _with_keys_counted(batches, repeats, source)
+                if source.keeper is not None and not source.keep_last:
+                    from nokv.backup.transfer.record_reading import with_unique_values
+
+                    batches = with_unique_values(batches, source.keeper, file)
                 if source.keep_last or loader.is_dry_run:
                     loader.store(batches, extent)
                 else:
@@ -577,9 +614,11 @@ def _check_then_store(
 def _with_keys_counted(batches: Iterable[list[Row]], repeats: RepeatedKeys, source: _Source) -> Iterator[list[Row]]:
     """Yield the batches, and count their repeated keys. Raise UsageError if there is one, unless it may be replaced."""
 
+    can_add_keys = _stores_objects(source.layout) and source.keeper is None
+
     def check() -> None:
         if repeats.example is not None and not source.keep_last:
-            unique = "add a --key-column or --number-rows to make the keys unique; " * _stores_objects(source.layout)
+            unique = "add a --key-column or --number-rows to make the keys unique; " * can_add_keys
             raise UsageError(
                 f"{source.path}: several rows have the key {format_key(repeats.example, limit=80)}",
                 hint=f"{unique}--keep-last keeps only the last row of each key",
@@ -612,7 +651,21 @@ def _with_header_checked(batches: Iterable[list[Row]], odd_rows: OddRows, file: 
 def _file_batches(
     raw: BinaryIO | None, source: _Source, warn: Callable[[str], None]
 ) -> tuple[str, Iterator[list[Row]]]:
-    """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
+    """Detect the format of a file, and return it with the rows to store. `raw` is None for a directory."""
+    if source.keeper is None:
+        return _parsed(raw, source, warn)
+    from nokv.backup.transfer.record_reading import RecordReader, checked
+
+    if not source.has_fields:
+        kind, batches = _parsed(raw, source, warn)
+        return kind, checked(batches, source.keeper, source.path, kind)
+    as_objects = replace(source.layout, key_column=(), number_rows=True)
+    kind, batches = _parsed(raw, replace(source, layout=as_objects), warn)
+    return kind, RecordReader(source.keeper, source.path, kind, source.layout).batches(batches)
+
+
+def _parsed(raw: BinaryIO | None, source: _Source, warn: Callable[[str], None]) -> tuple[str, Iterator[list[Row]]]:
+    """Return the format of a file, and its rows as the `layout` of the source makes them."""
     file, kind, layout = source.path, source.kind, source.layout
     # Parquet or JSON can use the options below. Any other that differs from its default is only for CSV.
     has_csv_options = layout != Layout(
@@ -629,7 +682,14 @@ def _file_batches(
 
         if has_csv_options or layout.skip or source.encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
-        options = ReadOptions(layout.keys(), layout.columns, source.partition_types, warn, layout.drop_fields)
+        options = ReadOptions(
+            layout.keys(),
+            layout.columns,
+            source.partition_types,
+            warn,
+            layout.drop_fields,
+            marks_bytes=source.has_fields,
+        )
         if raw is not None:
             return "parquet", read_parquet(raw, file, options)
         assert source.folder is not None
@@ -638,7 +698,7 @@ def _file_batches(
     # Anything else is text, whose name or first characters show the format.
     stream = open_text(raw, file, source.encoding)
     kind = kind or kind_of(file, beginning(stream, layout.skip))
-    if layout.drop_fields and kind in ("csv", "tsv"):
+    if layout.drop_fields and kind in ("csv", "tsv") and not source.has_fields:
         raise UsageError("--drop-fields is for JSON and Parquet", hint="--columns key,-,value leaves a column out")
     if (has_csv_options or layout.columns) and kind in ("jsonl", "json"):
         raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
