@@ -39,7 +39,7 @@ def typed_option[F: Callable[..., Any]](function: F) -> F:
         default=None,
         expose_value=False,
         callback=remember,
-        help='Always, or never, read and print keys as values such as ("ada", 450).',
+        help='Always, or never, treat the keys of arguments and listings as values such as ("ada", 450).',
     )(function)
 
 

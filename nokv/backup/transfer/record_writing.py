@@ -18,6 +18,7 @@ from nokv.backup.transfer.bulk import Pair, pages_of
 from nokv.backup.transfer.cells import CellEncoder
 from nokv.backup.transfer.record_cells import expiry_column, holds_bytes, is_untyped, json_writer, quote, text_writer
 from nokv.backup.transfer.writing import Writable, binary_json, refuse_expiries
+from nokv.errors import UsageError
 
 _HARMLESS = ("int", "bool", "date", "datetime", "uuid")
 """The types whose texts no spreadsheet takes for a formula."""
@@ -154,6 +155,8 @@ class _CsvTable:
         return self._lines([[self._cell(name.encode()) for name in names]], quoting)
 
     def text(self, columns: list[list[Any]], page: list[Row], *, is_first: bool) -> str:
+        if self._places[0].type.is_optional and not all(map(any, zip(*columns, strict=True))):
+            raise UsageError("a row has only None, and so would be an empty line", hint="export JSON or Parquet")
         if self._is_expiring:
             columns.append([expiry for _, _, expiry in page])
         else:

@@ -92,7 +92,7 @@ class Keyed:
         ((int | None, bytes), (float, bool), {(None, b""): (1.5, True), (1, b"\xff"): (-0.25, False)}),
         (int, json, dict(enumerate([{"a": 1}, "5", 5, None, "", [], {"b64": "AA=="}]))),
         (datetime, list[int], {datetime(2026, 1, 1, tzinfo=UTC): [1, 2]}),
-        (int | None, str | None, {1: "a", None: None}),
+        (int | None, str | None, {1: None, None: "a", 2: ""}),
         ("key", Keyed, {"a": Keyed("a", 5), "b": Keyed("b")}),
         (int, Keyed, {1: Keyed("a"), 2: Keyed("b")}),
     ],
@@ -115,6 +115,13 @@ def test_parquet_has_the_columns_of_the_view(place, memory_path):
         expected = view.columns().read_all()
     assert run(["export", str(memory_path / "rows.parquet"), "--db", place.address, "--family", "all"]) == 0
     assert parquet.read_table(memory_path / "rows.parquet").equals(expected)
+
+
+def test_a_row_that_an_import_would_skip_is_not_exported(place, capsys):
+    with place.open() as db:
+        db.declare("odd", key=int | None, value=int | None).put(None, None)
+    assert run(["export", "-", "--format", "csv", "--db", place.address, "--family", "odd"]) == 2
+    assert "only None" in capsys.readouterr().err
 
 
 def test_a_spreadsheet_finds_no_formula(place, memory_path):
