@@ -26,6 +26,13 @@ def own_prefix(family: str) -> bytes:
     return OWN_ROWS + bytes([len(name)]) + name
 
 
+def split_own_key(key: bytes) -> tuple[str | None, bytes]:
+    """Return the family whose `own_prefix` begins `key`, and the rest. Any other key is returned whole, after None."""
+    if not key.startswith(OWN_ROWS) or len(key) < 2 or len(key) < (end := 2 + key[1]):
+        return None, key
+    return key[2:end].decode(errors="replace"), key[end:]
+
+
 def counter_key(family: str) -> bytes:
     """Return the key of the highest number that `add` has reserved, as decimal text."""
     return own_prefix(family) + b"\0"
@@ -49,6 +56,7 @@ def ranges_of(family: str) -> list[tuple[bytes, bytes]]:
 
 
 def check_not_hidden(family: str) -> None:
-    """Raise UsageError for the hidden family, which cannot be dropped or declared."""
+    """Raise UsageError for the hidden family, which cannot be dropped or declared, or be named in a command."""
     if family == RECORDS_FAMILY:
-        raise UsageError(f"the family {family!r} holds the declarations of the others", hint="choose another name")
+        hint = "choose another name; nokv describe shows the declarations"
+        raise UsageError(f"the family {family!r} holds the declarations of the others", hint=hint)

@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 from nokv.api.ranges import contains, merged, widened
 from nokv.api.types import Range
-from nokv.errors import AmbiguousTimestamp, Conflict, UsageError
+from nokv.errors import AmbiguousTimestamp, Conflict, NoKVError, UsageError
 
 FREE_ATTEMPTS = 3
 """After this many losses a call gets priority if they have wasted WASTED_S, or if half of its attempts are gone.
@@ -131,7 +131,7 @@ class Losses:
         self._refusals = self._refusals + 1 if isinstance(error, AmbiguousTimestamp) else 0
         if self._is_hopeless(age_s):
             error.args = (f"{error}; run gave up, having {self._summary(error, age_s)}", *error.args[1:])
-            _replace_hint(error, self._hint())
+            replace_hint(error, self._hint())
             raise error
         if age_s >= WARN_S and not self._has_warned:
             import logging
@@ -204,7 +204,8 @@ def _shown(key: bytes) -> str:
     return repr(key[:SHOWN_KEY_BYTES])
 
 
-def _replace_hint(error: Conflict, hint: str) -> None:
+def replace_hint(error: NoKVError, hint: str) -> None:
+    """Give an error another hint, also in its traceback."""
     error.__notes__ = [note for note in getattr(error, "__notes__", ()) if note != f"hint: {error.hint}"]
     error.hint = hint
     error.add_note(f"hint: {hint}")

@@ -21,7 +21,7 @@ def current_family_names() -> dict[int, str]:
     if _NAMES not in meta:
         try:
             with nokv.connect(coordinators, timeout_s=TIMEOUT_S, tls_dir=current_tls_dir()) as client:
-                meta[_NAMES] = {number: name for name, number in client.families().items()}
+                meta[_NAMES] = {number: name for name, number in client._stored_families().items()}
         except NoKVError:
             meta[_NAMES] = {}
     names: dict[int, str] = meta[_NAMES]

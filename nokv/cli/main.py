@@ -162,6 +162,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "exists": (".data.keys:exists", "Say whether keys exist."),
         "put": (".data.keys:put", "Store a value, optionally with a time to live."),
         "edit": (".data.edit:edit", "Change a value in your editor."),
+        "patch": (".data.records:patch", "Change fields of a declared record."),
         "del": (".data.keys:delete", "Delete keys by name, prefix or range."),
         "ttl": (".data.keys:ttl", "Print the time until a key expires."),
         "expire": (".data.keys:expire", "Set or remove the time to live of a key."),
@@ -172,6 +173,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "tail": (".data.tail:tail", "Print changes as they happen."),
         "families": (".data.space:families", "List the column families with their keys and bytes."),
         "family": (".data.family:family", "Create or drop a column family."),
+        "describe": (".data.records:describe", "Show the fields and indexes of a declared family."),
+        "index": (".data.index:index", "Add, drop or rebuild an index."),
         "txn": (".data.txn:txn", "Run several reads and writes as one transaction."),
     },
     "Move data": {
@@ -200,7 +203,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Maintain storage": {
         "du": (".data.space:du", "Show the space by family and by prefix."),
         "compact": (".data.keys:compact", "Free the disk space of deleted and expired data."),
-        "check": (".directory.repair:check", "Verify every checksum in a directory."),
+        "check": (".data.check:check", "Verify the checksums of a directory, and all indexes."),
         "repair": (".directory.repair:repair", "Salvage a damaged directory."),
     },
     "Operate a cluster": {

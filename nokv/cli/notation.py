@@ -5,12 +5,14 @@ only on a terminal, and such an argument is a `Word` with two readings, between 
 (`selection.py`). `--typed` and `--no-typed` override both rules. With `--decode`, the prefix `typed:` and quotes do so
 for one word.
 
+None of this applies to a declared family. Its types decide (`declared.py`), in pipes too, unless `--no-typed` is given.
+
 A typed key is a sequence of parts, and the stored form of each part begins with a tag, one byte that gives its type.
 """
 
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -23,7 +25,10 @@ from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
 from nokv.errors import UsageError
 
-_TYPED, _NOTATION = "nokv.cli.typed", "nokv.cli.notation"
+if TYPE_CHECKING:
+    from nokv.cli.declared import DeclaredTypes
+
+_TYPED, _NOTATION, _TYPES = "nokv.cli.typed", "nokv.cli.notation", "nokv.cli.types"
 UUID_TEXT_BYTES_MAX, NUMBER_TEXT_BYTES_MAX = 4, 2
 """A longer word practically never begins the stored form of a UUID, or of a number or a time."""
 
@@ -69,16 +74,36 @@ def typed_choice() -> bool | None:
     return None if ctx is None else ctx.meta.get(_TYPED)
 
 
-def _notation() -> Notation:
+def current_notation() -> Notation:
     """Return the notation of the running command. Words that are no arguments, such as those of a step, are encoded."""
     ctx = click.get_current_context(silent=True)
     return Notation.ENCODED if ctx is None else ctx.meta.get(_NOTATION, Notation.ENCODED)
 
 
+def print_by(types: DeclaredTypes | None) -> None:
+    """Make the running command print its keys and values by the types of this family."""
+    if (ctx := click.get_current_context(silent=True)) is not None:
+        ctx.meta[_TYPES] = types
+
+
+def current_types() -> DeclaredTypes | None:
+    """Return the types by which the running command prints, or None if it has to guess."""
+    ctx = click.get_current_context(silent=True)
+    return None if ctx is None else ctx.meta.get(_TYPES)
+
+
+def value_types() -> DeclaredTypes | None:
+    """Like `current_types`, but return None if only a codec of the program can read the values."""
+    types = current_types()
+    return types if types is not None and types.knows_values else None
+
+
 def key_formatter(*, in_pipes: bool = False) -> Callable[..., str]:
-    """Return `format_key` or `format_literal`, whichever the running command uses for keys.
+    """Return the function with which the running command formats keys. It has the signature of `format_key`.
 
     With `in_pipes`, typed keys are the default even if the output does not go to a terminal."""
+    if (types := current_types()) is not None and types.knows_keys:
+        return types.key_text
     choice = typed_choice()
     return format_key if choice or (choice is None and (in_pipes or sys.stdout.isatty())) else format_literal
 
@@ -90,17 +115,33 @@ def key_text(key: bytes, *, limit: int = 0) -> str:
 
 def value_text(value: bytes, limit: int = 0, *, in_pipes: Callable[..., str] = format_literal) -> str:
     """Format a value. A terminal shows an int as `int(450)`, and quotes text that looks like one."""
+    if (types := value_types()) is not None:
+        return types.value_text(value, limit)
     # A stored int has eight bytes.
     if (len(value) == 8 or value.startswith(b"int(")) and sys.stdout.isatty() and typed_choice() is not False:
         return on_screen(value, limit)
     return in_pipes(value, limit=limit)
 
 
+def value_for_program(value: bytes) -> bytes:
+    """Return what `get` writes to a pipe: the stored bytes, unless they are a declared number or tuple."""
+    return value if (types := value_types()) is None else types.value_for_program(value)
+
+
 def key_fields() -> Callable[[bytes], dict[str, Any]]:
-    """Return a function that gives the fields of a key in JSON. `--typed` adds `typed_key`."""
+    """Return a function that gives the fields of a key in JSON. A declaration or `--typed` adds `typed_key`."""
+    if (types := current_types()) is not None and types.has_encoded_keys:
+        return lambda key: {"key": key, "typed_key": types.key_text(key)}
     if typed_choice():
         return lambda key: {"key": key, "typed_key": typed_text(key)}
     return lambda key: {"key": key}
+
+
+def value_fields() -> Callable[[bytes | None], dict[str, Any]]:
+    """Like `key_fields`, for a value. A declared number or tuple also has `typed_value`."""
+    if (types := current_types()) is not None and types.has_encoded_values:
+        return lambda value: {"value": value, "typed_value": None if value is None else types.value_text(value)}
+    return lambda value: {"value": value}
 
 
 class Word(NamedTuple):
@@ -110,6 +151,12 @@ class Word(NamedTuple):
     typed: bytes | None = None
     is_certain: bool = False  # the user means `typed`, so the stored data need not decide
     is_text: bool = False  # `plain` was written as text, not as bytes
+
+    @property
+    def is_bytes(self) -> bool:
+        """True if it was written as bytes. In a declared family, that names a stored key even if it does not fit."""
+        text = self.plain.decode("utf-8", "surrogateescape")
+        return not self.is_text and self.typed is None and typed_end(text) != len(text)
 
     @property
     def may_match_a_tag(self) -> bool:
@@ -132,7 +179,7 @@ def key_word(text: str, family: str | None, what: str = "key") -> Word:
     if choice is False and not at_prompt():
         return Word(_word(text, what, choice).plain)
     # At the prompt, the stored keys decide even after --no-typed, so that a line names the row that it shows.
-    if is_uuid(text) and (choice or (family not in (None, PLAIN_NAME) and _notation() is not Notation.TEXT)):
+    if is_uuid(text) and (choice or (family not in (None, PLAIN_NAME) and current_notation() is not Notation.TEXT)):
         return Word(text.encode(), parse_typed(f"({text},)"), is_certain=bool(choice))
     return _word(text, what, choice)
 
@@ -157,7 +204,7 @@ def value_word(text: str) -> Word:
 
 def _word(text: str, what: str, choice: bool | None) -> Word:
     """Parse an argument. `choice` is the value of --typed, and overrides the prefix `typed:` unless it is None."""
-    notation = _notation()
+    notation = current_notation()
     body = text.removeprefix("typed:") if notation is Notation.ENCODED else text
 
     # The whole word is in the notation of typed keys, so it has both readings.

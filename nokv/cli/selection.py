@@ -10,25 +10,32 @@ stored keys are typed, so that a script for text keys keeps its meaning.
 The same look at the data guards writes. A deletion is refused if a text prefix or bound selects typed keys by chance,
 and so is a write to the rows that the Redis server or a cache keeps in its own format. `--no-typed` turns these
 refusals off.
+
+A declared family needs none of that, because its types say what a word means and which records fit (`declared.py`).
 """
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from itertools import filterfalse, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv.api.arguments import successor
+from nokv.api.hidden import DECLARATIONS, RECORDS_FAMILY, check_not_hidden, declaration_key
 from nokv.api.literal import quote_text
 from nokv.cli.host import at_prompt, current_host
 from nokv.cli.neighbours import Neighbours
-from nokv.cli.notation import Word, key_text, key_word, typed_choice, typed_reading
+from nokv.cli.notation import Word, current_types, key_text, key_word, print_by, typed_choice, typed_reading
 from nokv.cli.output import counted, note
 from nokv.cli.shapes import INT, shared_shape, value_shape
 from nokv.cli.target import Target, open_data
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
 from nokv.cluster.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
+
+if TYPE_CHECKING:
+    from nokv.cli.declared import DeclaredTypes
 
 NAMED_MAX = 8
 """Maximum number of families that a hint names."""
@@ -64,6 +71,38 @@ def _belongs_to_a_program(store: Any, name: str) -> bool:
 
     was_store = RESERVED_FAMILIES.keys() <= store.families().keys()  # A rollback leaves all of them, empty.
     return store.mode == "standalone" and (not was_store or bool(_first_keys(store.family(name))))
+
+
+def declared_families(store: Any) -> list[str]:
+    """Return the names of the declared families, in order."""
+    try:
+        keys = store.family(RECORDS_FAMILY).scan(prefix=DECLARATIONS, values=False)
+    except NotFound, NotSupported:
+        return []
+    names = {key.removeprefix(DECLARATIONS).decode(errors="replace") for key in keys}
+    return [name for name in families_of(store) if name in names and _is_declared(store, name)]
+
+
+def _is_declared(store: Any, family: str) -> bool:
+    try:
+        return _types_of(store, family) is not None
+    except Corruption, NotSupported:  # The declaration cannot be read. Whatever needs it reports that.
+        return True
+
+
+def _types_of(store: Any, family: str) -> DeclaredTypes | None:
+    try:
+        data = store.family(RECORDS_FAMILY).get(declaration_key(family))
+    except NotFound:
+        return None
+    if data is None:
+        return None
+    from nokv.api.schema.codec import decode_declaration  # imported late, because most commands need none of this
+    from nokv.api.schema.model import Phase
+    from nokv.cli.declared import DeclaredTypes
+
+    declaration = decode_declaration(data, family)
+    return None if declaration.phase is Phase.WITHDRAWN else DeclaredTypes(family, declaration)
 
 
 def is_pattern(key: bytes) -> bool:
@@ -103,19 +142,10 @@ def _is_typing_off() -> bool:
     return typed_choice() is False
 
 
-def _writable(word: Word, key: bytes) -> bytes:
-    """Return `key`, the meaning of `word`. Raise PreconditionFailed if it is a row that another tool must write.
-
-    A script that names the row by its bytes gets only a warning.
-    """
-    if (owner := owner_of(key)) is not None:
-        name, tool = owner
-        problem = f"{format_key(key, limit=80)} belongs to {name}, whose data a direct write damages"
-        if key == word.typed or (at_prompt() and not _is_typing_off()):
-            raise PreconditionFailed(problem, hint=f"use {tool}")
-        if not _is_typing_off():
-            note(f"warning  {problem}; use {tool}")
-    return key
+def _given_bounds(prefix: str | None, start: str | None, end: str | None) -> dict[str, str]:
+    if prefix is not None and (start, end) != (None, None):
+        raise UsageError("a prefix and --start/--end exclude each other")
+    return {name: text for name, text in (("prefix", prefix), ("start", start), ("end", end)) if text is not None}
 
 
 def _listed(names: list[str]) -> str:
@@ -128,6 +158,7 @@ class Selection:
     Raise NotFound, with the names that exist, if there is no such family."""
 
     def __init__(self, store: Any, family: str | None, transaction: Any = None) -> None:
+        check_not_hidden(family or PLAIN_NAME)
         self.store = store
         self.family = None if family == PLAIN_NAME else family
         self._transaction = transaction
@@ -140,15 +171,40 @@ class Selection:
 
     def within(self, writer: Any) -> Any:
         """Return this family as a transaction or a batch sees it."""
-        return writer if self.family is None else writer.family(self.family)
+        return writer if self.family is None else writer.family(self._committed)
+
+    @cached_property
+    def types(self) -> DeclaredTypes | None:
+        """The types of a declared family. After --no-typed, every family is taken as one without them."""
+        return None if self.family is None or _is_typing_off() else _types_of(self.store, self.family)
+
+    @property
+    def key_types(self) -> DeclaredTypes | None:
+        """Like `types`, but None if only a codec of the program can read the keys."""
+        return self.types if self.types is not None and self.types.knows_keys else None
+
+    def declared(self, command: str) -> DeclaredTypes:
+        """Return `types`, without which `command` cannot work. Raise NotFound if the family is not declared."""
+        if self.types is not None:
+            return self.types
+        if _is_typing_off():
+            raise UsageError(f"{command} and --no-typed exclude each other")
+        names = declared_families(self.store)
+        hint = f"the declared families are {_listed(names)}" if names else "a program's db.declare(...) declares one"
+        problem = f"{command} needs a declared family, and {self.family or PLAIN_NAME!r} is not declared"
+        raise NotFound(problem, hint=hint)
 
     # -- arguments. These methods read outside the transaction, so they cannot make it conflict. ----------------------
     def key(self, text: str, what: str = "key") -> bytes:
-        """Return the key that an argument names."""
-        return self.meaning(key_word(text, self.family, what))
+        """Return the key that an argument names. `what` is "key", or else the name of a bound."""
+        return self.meaning(key_word(text, self.family, what), is_bound=what != "key")
 
-    def meaning(self, word: Word) -> bytes:
-        """Return the typed reading of a key if such keys are stored and none begins with its text."""
+    def meaning(self, word: Word, *, is_bound: bool = False) -> bytes:
+        """Return the key that a word names, or with `is_bound` the first parts of one.
+
+        Without a declaration, that is its typed reading if such keys are stored and none begins with its text."""
+        if self.key_types is not None:
+            return word.plain if word.is_bytes else self.key_types.key(word.plain, is_bound=is_bound)
         if word.typed is None:
             return word.plain
         if word.is_certain:
@@ -162,12 +218,23 @@ class Selection:
 
     def bounds(self, prefix: str | None = None, start: str | None = None, end: str | None = None) -> dict[str, bytes]:
         """Return the range that these arguments name, as keywords of `scan`."""
-        given = {name: text for name, text in (("start", start), ("end", end)) if text is not None}
+        given = _given_bounds(prefix, start, end)
         if prefix is None:
             return self._comparable({name: self.key(text, name) for name, text in given.items()})
-        if given:
-            raise UsageError("a prefix and --start/--end exclude each other")
         return self._comparable({"prefix": self.prefix(prefix)})
+
+    def scan_index(
+        self, name: str, rows: str, *, reverse: bool = False, limit: int | None = None, **where: str | None
+    ) -> Any:
+        """Begin the scan of an index. `where` has the arguments of `bounds`, and `rows` is that of `IndexQuery`."""
+        types = self.declared("--index")
+        index = types.index(name)
+        words = {bound: key_word(text, self.family, bound) for bound, text in _given_bounds(**where).items()}
+        bounds = {bound: types.index_bound(index, word.plain) for bound, word in words.items()}
+        query, encoded = index.query(*map(bounds.get, ("start", "end", "prefix", "after")), reverse, limit, rows)
+        if (check := index.zone_check(self._committed, encoded, {})) is not None:
+            check.run()
+        return self.data._scan_index(query)
 
     def _comparable(self, bounds: dict[str, bytes]) -> dict[str, bytes]:
         """Return `bounds`. Raise UsageError if they would compare datetimes with and without a time zone."""
@@ -184,24 +251,35 @@ class Selection:
     def written_key(self, text: str) -> bytes:
         """Like `key`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
         word = key_word(text, self.family)
-        return _writable(word, self.meaning(word))
+        return self._writable(word, self.meaning(word))
+
+    def _writable(self, word: Word, key: bytes) -> bytes:
+        """Return `key`, the meaning of `word`. Raise PreconditionFailed if it is a row that another tool must write.
+
+        A script that names the row by its bytes gets only a warning.
+        """
+        if self.types is None and (owner := owner_of(key)) is not None:
+            name, tool = owner
+            problem = f"{format_key(key, limit=80)} belongs to {name}, whose data a direct write damages"
+            if key == word.typed or (at_prompt() and not _is_typing_off()):
+                raise PreconditionFailed(problem, hint=f"use {tool}")
+            if not _is_typing_off():
+                note(f"warning  {problem}; use {tool}")
+        return key
 
     def deleted_bounds(self, prefix: str | None, start: str | None, end: str | None) -> dict[str, bytes]:
         """Like `bounds`, for a deletion. Raise an error if they probably select other keys than the user means."""
-        if prefix is not None and (start, end) != (None, None):
-            raise UsageError("a prefix and --start/--end exclude each other")
-        given = {"prefix": prefix, "start": start, "end": end}
-        words = {name: key_word(text, self.family, name) for name, text in given.items() if text is not None}
+        words = {name: key_word(text, self.family, name) for name, text in _given_bounds(prefix, start, end).items()}
         bounds = {}
         for name, word in words.items():
             if not word.plain:  # usually an unset shell variable
                 raise UsageError(f"--{name} is empty, which could delete every key", hint="give at least one byte")
-            key = common_prefix([self], word, deletes=True) if name == "prefix" else self.meaning(word)
-            bounds[name] = _writable(word, key)
+            key = common_prefix([self], word, deletes=True) if name == "prefix" else self.meaning(word, is_bound=True)
+            bounds[name] = self._writable(word, key)
         self._comparable(bounds)
         if "end" in bounds and bounds.get("start", b"") > bounds["end"]:
             raise UsageError("--start is after --end", hint="keys are ordered by their bytes, as `scan` lists them")
-        if prefix is not None or not bounds or _is_typing_off():
+        if prefix is not None or not bounds or _is_typing_off() or self.key_types is not None:
             return bounds
 
         # Harmless bounds may still enclose rows that the user does not mean.
@@ -211,7 +289,11 @@ class Selection:
         return bounds
 
     def value(self, key: bytes, word: Word) -> bytes:
-        """Return the typed reading of a value for `key` if the old value or its neighbours have that shape."""
+        """Return the value that a word names for `key`.
+
+        Without a declaration, that is its typed reading if the old value or its neighbours have that shape."""
+        if self.types is not None and self.types.knows_values:
+            return word.plain if word.is_bytes and self.types.has_encoded_values else self.types.value(word.plain)
         if word.typed is None:
             return word.plain
         if word.is_certain:
@@ -224,19 +306,24 @@ class Selection:
         return word.plain
 
     def row(self, text: str, value: Word) -> tuple[bytes, bytes]:
-        """Return the key and the value of a put."""
+        """Return the key and the value of a put. Raise UsageError if they do not fit the family's declaration."""
         word = key_word(text, self.family)
-        key = _writable(word, self.meaning(word))
-        only_looks_typed = word.typed is not None and word.typed != key
+        key = self._writable(word, self.meaning(word))
+        only_looks_typed = self.key_types is None and word.typed is not None and word.typed != key
         if only_looks_typed and not _is_typing_off() and not is_uuid(text):
             note(f"warning  {text[:80]} is stored as text, because no key here has such a type: --typed changes that")
-        return key, self.value(key, value)
+        content = self.value(key, value)
+        if self.types is not None:
+            self.types.check(key, content)
+        return key, content
 
     def check_shape(self, key: bytes, value: bytes) -> bool:
         """Compare a put with the stored rows, and print what differs. Return True if the user should be asked.
 
         Only the prompt compares shapes. --no-typed turns that off, but a text key among typed ones still gets a
         warning, in scripts too."""
+        if self.key_types is not None and self.key_types.knows_values:
+            return False
         is_directory = hasattr(self.store, "path")  # A client of a server has no path, and its reads need a timeout.
         options = {} if is_directory else {"timeout_s": CHECK_TIMEOUT_S}
         doubts: list[str] = []
@@ -334,7 +421,8 @@ class Selection:
     def preview(self, **bounds: bytes) -> str:
         """Return the number of keys within `bounds`, and a line for each of the first few, or "" if there is none."""
         keys = iter(self.data.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
-        lines = [format_key(key, limit=80) for key in islice(keys, PREVIEWED)]
+        formatted = format_key if (types := current_types()) is None else types.key_text
+        lines = [formatted(key, limit=80) for key in islice(keys, PREVIEWED)]
         count = len(lines) + sum(1 for _ in keys)
         if count > PREVIEWED:
             lines.append("...")
@@ -353,7 +441,7 @@ class Selection:
             return "* is not a wildcard here; the command `keys` matches patterns"
         try:
             first = _first_keys(self._committed)
-            if key and first and typed_text(first[0]) and not typed_text(key):
+            if key and first and self.key_types is None and typed_text(first[0]) and not typed_text(key):
                 return f"keys here are written like {format_key(first[0], limit=60)}"
             if first and self.family is not None:
                 return ""  # The user has chosen this family, and it has data.
@@ -372,7 +460,11 @@ def every_family(store: Any, only: str | None) -> list[Selection]:
 
 def common_prefix(selections: Sequence[Selection], word: Word, *, deletes: bool = False) -> bytes:
     """Return the meaning of a prefix for several families. It is typed if it is typed in any of them."""
-    if word.typed is not None and any(selection.meaning(word) == word.typed for selection in selections):
+    if len({id(selection.store) for selection in selections}) == len(selections):  # One family of each store is meant.
+        for selection in selections:
+            if selection.key_types is not None:
+                return selection.meaning(word, is_bound=True)
+    if word.typed is not None and any(_has_typed_prefix(selection, word) for selection in selections):
         return word.typed
     if word.may_match_a_tag:
         for selection in selections:
@@ -380,15 +472,26 @@ def common_prefix(selections: Sequence[Selection], word: Word, *, deletes: bool 
     return word.plain
 
 
+def _has_typed_prefix(selection: Selection, word: Word) -> bool:
+    if selection.key_types is not None:  # The word may be meant for another family, so it need not fit this one.
+        return word.is_certain or selection.key_types.has_encoded_keys
+    return selection.meaning(word) == word.typed
+
+
 @contextmanager
 def select(target: Target, *, write: bool, timeout_s: float) -> Iterator[Selection]:
-    """Yield the target's family. The store is closed afterwards, unless it belongs to the shell."""
+    """Yield the target's family, by whose types the command prints from now on.
+
+    The store is closed afterwards, unless it belongs to the shell."""
     host = current_host()
-    if host is not None and host.store is not None:
-        yield Selection(host.store, target.family, host.transaction)
-        return
-    with open_data(Target(target.workdir, target.coordinators), write=write, timeout_s=timeout_s) as store:
-        yield Selection(store, target.family)
+    with ExitStack() as stack:
+        if host is not None and host.store is not None:
+            selection = Selection(host.store, target.family, host.transaction)
+        else:
+            opening = open_data(Target(target.workdir, target.coordinators), write=write, timeout_s=timeout_s)
+            selection = Selection(stack.enter_context(opening), target.family)
+        print_by(selection.types)
+        yield selection
 
 
 def locate(target: Target, text: str, *, timeout_s: float = 10.0) -> tuple[Keyspace, bytes]:
@@ -397,4 +500,4 @@ def locate(target: Target, text: str, *, timeout_s: float = 10.0) -> tuple[Keysp
         return PLAIN, word.plain
     with select(target, write=False, timeout_s=timeout_s) as selection:
         space = PLAIN if selection.family is None else Keyspace(selection.family, selection.data.id)
-        return space, selection.key(text)
+        return space, selection.meaning(key_word(text, selection.family), is_bound=True)

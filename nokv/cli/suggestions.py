@@ -19,7 +19,9 @@ FOREIGN_WORDS = {
     "ttl": "pttl",
     "expire": "pexpire expireat",
     "expire KEY never": "persist",
-    "families": "\\d \\dt \\d+ \\dt+ \\l .tables .schema .databases show tables describe list_column_families",
+    "families": "\\d \\dt \\d+ \\dt+ \\l .tables .databases show tables list_column_families",
+    "describe": ".schema .indexes \\di desc",
+    "index rebuild": "reindex",
     "family create": "create",
     "family drop": "drop",
     "use FAMILY": "cd",
@@ -46,6 +48,7 @@ FOREIGN_WORDS = {
 
 SUBCOMMANDS = {
     "family": "create drop",
+    "index": "add drop rebuild",
     "backup": "create follow mark list verify restore prune metrics keygen rekey",
     "migrate": "run plan rename-family guide init status report expand transfer-leader remove-peer rollback collapse",
     "explain": "get",

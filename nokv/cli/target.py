@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack, cast
 
 import click
 
+from nokv.api.hidden import check_not_hidden
 from nokv.cli.connections import is_connection_name
 from nokv.cli.locations import NAMED_TLS_DIR, use_target
 from nokv.cli.paths import TargetPath, complete_connections
@@ -258,6 +259,7 @@ def database_options[F: Callable[..., Any]](function: F) -> F:
 
 
 def _target(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], family: str | None) -> Target:
+    check_not_hidden(family or "")
     coordinators = [] if workdir is not None else coordinators_of(coordinator, directory)
     if workdir is None and not coordinators:
         raise UsageError("nothing to work on", hint="--db DIRECTORY, or --db HOST:PORT of a coordinator")

@@ -7,6 +7,7 @@ from operator import itemgetter
 from typing import Any
 
 from nokv.api.arguments import is_empty, scan_range, successor
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.types import Range
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, families_of
@@ -86,6 +87,15 @@ def estimate_selected(target: Target, selection: Selection, bounds: dict[str, by
     keys = scan_range(bounds.get("start"), bounds.get("end"), bounds.get("prefix"))
     usages = [] if is_empty(*keys) else estimate(target, store, family, b"", timeout_s, keys)
     return usages[0] if usages else FamilyUsage(wanted)
+
+
+def measure_entries(target: Target, store: Any, prefix: bytes, timeout_s: float, *, exact: bool) -> FamilyUsage:
+    """Measure the rows of the hidden family with this prefix. Few are counted, and many are estimated."""
+    if exact:
+        return scan_usage(store, RECORDS_FAMILY, prefix, largest=0, advance=lambda _keys, _size: True)
+    hidden = {RECORDS_FAMILY: store.family(RECORDS_FAMILY).id}
+    (usage,) = refine(store, estimate(target, store, hidden, prefix, timeout_s), prefix)
+    return usage
 
 
 class _Budget:
@@ -176,12 +186,12 @@ def count_with_progress(target: Target, selection: Selection, bounds: dict[str, 
             done += len(page)
             if done > UNSHOWN_KEYS_MAX:
                 if total is None:
-                    total = _expected_keys(target, selection, bounds, timeout_s)
+                    total = expected_keys(target, selection, bounds, timeout_s)
                 line.update("counting", done, total, unit="keys")
     return done
 
 
-def _expected_keys(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
+def expected_keys(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
     """Estimate the keys within `bounds`. Return 0 if there is no estimate."""
     try:
         return round(estimate_selected(target, selection, bounds, timeout_s).keys)

@@ -3,7 +3,8 @@
     word := --option | 'any text' | {JSON} | [JSON] | a typed key (keytext.py) | a literal (literal.py)
 
 JSON is a single word, including its spaces and quotes, exactly as it was typed. A `|`, `>` or `>>` between spaces
-starts a redirection, which takes the rest of the line. A `#` between spaces starts a comment.
+starts a redirection, which takes the rest of the line. A `#` between spaces starts a comment. In the command `patch`,
+a word may begin with `FIELD=`.
 """
 
 import json
@@ -39,6 +40,8 @@ _JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
 # Text that `nokv` cannot mistake for an option or for another notation, so that it needs no quotes.
 _PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 _PUT = ("put", "set")
+_PATCH = re.compile(r"\s*(?:nokv\s+)?patch\s", re.IGNORECASE)
+_FIELD = re.compile(r"""[^\s"'=]+=(?=\S)""")
 JSON_TRIES_MAX = 16
 """Maximum number of attempts to parse JSON in one line. Each attempt may read to the end of the line."""
 READABLE_JSON_BYTES_MAX = 1 << 16
@@ -65,6 +68,7 @@ class Token(NamedTuple):
     single       'text'
     json         a JSON object or list
     typed        a typed key, such as ("ada", 450)
+    field        FIELD= and one of the words above, in the command `patch`
     onward       a redirection, with the rest of the line
     open         a quote that is not closed
     unfinished   JSON that is not closed
@@ -115,6 +119,17 @@ class Token(NamedTuple):
             return f"hex:{data.hex()}" if data else 'b""'
         return data.decode() if _PLAIN.fullmatch(data) and not is_uuid(data.decode()) else quote_text(data.decode())
 
+    def assignment(self) -> str:
+        """Return the argument of `nokv patch --decode` that means the same as this FIELD=VALUE."""
+        if self.kind != "field":
+            name, equals, text = self.value(forms=Forms.NONE).decode("utf-8", "surrogateescape").partition("=")
+            return name + equals + (quote_bytes(os.fsencode(text)) if text.startswith(('"', 'b"')) else text)
+        name, _, text = self.text.partition("=")
+        value = _TOKEN.fullmatch(text)
+        if value is not None and value.lastgroup in ("single", "quoted"):
+            text = quote_bytes(Token(value.lastgroup, text, 0).value())
+        return f"{name}={text}"
+
     def key(self, *, forms: Forms = Forms.NAMED) -> bytes:
         """Return the word as a key. Unlike a value, a key may be typed."""
         typed = parse_typed(self.text) if self.kind == "typed" else None
@@ -150,21 +165,28 @@ def tokenize(line: str) -> list[Token]:
     tokens: list[Token] = []
     position = 0
     tries = 0
+    is_patch = _PATCH.match(line) is not None
     while position < len(line):
-        match = _TOKEN.match(line, position)
+        field = _FIELD.match(line, position) if is_patch and line[position] != "-" else None
+        start = position if field is None else field.end()
+        match = _TOKEN.match(line, start)
         assert match is not None, "the pattern covers every character"
         kind, end = match.lastgroup or "", match.end()
         if kind == "bare" and tokens:
             is_put_argument = tokens[0].text.lower() in _PUT and len(tokens) <= 2  # It may be the word | or >.
             if _ONWARD.match(line, position) and not is_put_argument:
                 kind, end = "onward", len(line)
-            elif (typed := typed_end(line, position)) and _ends_word(line, typed):
+            elif (typed := typed_end(line, start)) and _ends_word(line, typed):
                 kind, end = "typed", typed
-            elif tries < JSON_TRIES_MAX and _JSON_BEGINS.match(line, position):
+            elif tries < JSON_TRIES_MAX and _JSON_BEGINS.match(line, start):
                 tries += 1
-                kind, end = _json_word(line, position) or (kind, end)
-        if kind != "blank":
-            tokens.append(Token(kind, line[position:end], position))
+                kind, end = _json_word(line, start) or (kind, end)
+        if field is not None and kind not in ("open", "unfinished"):
+            tokens.append(Token("field", line[position:end], position))
+        elif kind != "blank":
+            if field is not None:  # The open word begins after it, which is where the callers look for its end.
+                tokens.append(Token("field", field[0], position))
+            tokens.append(Token(kind, line[start:end], start))
         position = end
     return tokens
 

@@ -2,6 +2,7 @@
 
     ("ada", 450)            a key of several parts, or its first parts (docs/internals/formats/typed.md)
     UUID("6f1c1f0e-...")    a UUID, alone or as a part; likewise date("2026-03-01") and datetime("2026-03-01T14:30:00")
+    (None, Decimal("1.5"))  these two kinds of parts are parsed, but only a declaration makes them recognizable
     int(450)                a key of `typed(key=int)`
     cache("ns", "key")      an entry of a cache; cache("ns/c") is any of its other rows, by the bytes after their mark
     redis(0, "key")         a key of the Redis server, after its space; redis("!") is any of its other rows
@@ -9,18 +10,19 @@
 A *mark* is the prefix with which all rows of a cache, or of the Redis server, begin. A *space* is the number that
 stands for a Redis database in its rows.
 
-A database does not record its types, so they are recognized from the bytes. Printable text always stays text. Other
+Without a declaration, the types are recognized from the bytes. Printable text always stays text. Other
 bytes may match by chance, which does no harm, because `parse_typed` gives the same bytes back. Nothing is evaluated or
 unpickled, and no result contains a control character.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime
 from typing import Any
 
-from nokv._ext.typed.parts import Parts, leading_parts
+from nokv._ext.typed.parts import Part, Parts, leading_parts
 from nokv.api.codecs import key_codec
+from nokv.api.hidden import RECORDS_FAMILY, split_own_key
 from nokv.api.literal import format_literal, parse_literal, printable, quote_bytes, quote_text
 from nokv.cluster.keyspace import CATALOG_KEY, PLAIN, PREFIX_BYTES, RESERVED, in_area
 from nokv.errors import UsageError
@@ -34,12 +36,12 @@ _INT_HEADS = (0x7F, 0x80)
 _UUID = r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
 # A string is in double quotes with backslash escapes, or in single quotes without any.
 _STRING = r"""(?:"(?:[^"\\]|\\.)*+"|'[^'\\]*+')"""
-_CALL = rf"(?:UUID|datetime|date)\({_STRING}\)"
+_CALL = rf"(?:UUID|Decimal|datetime|date)\({_STRING}\)"
 _NUMBER = r"-?inf|-?[0-9]++(?:\.[0-9]++)?(?:e[-+]?[0-9]++)?"
-_PART = rf"(?:{_CALL}|{_UUID}|b?{_STRING}|True|False|{_NUMBER})"
+_PART = rf"(?:{_CALL}|{_UUID}|b?{_STRING}|True|False|None|{_NUMBER})"
 _PART_LIST = rf"\(\s*+{_PART}(?:\s*+,\s*+{_PART})*+\s*+,?\s*+\)"  # in parentheses, with an optional trailing comma
 _TYPED = rf"{_CALL}|(?:int|cache|redis)?{_PART_LIST}"
-_BEGINNINGS = ("(", "UUID(", "date(", "datetime(", "int(", "cache(", "redis(")
+_BEGINNINGS = ("(", "UUID(", "Decimal(", "date(", "datetime(", "int(", "cache(", "redis(")
 _CACHE_ENTRY = rb"(?s)([^/]*)/es(.*)"  # after the mark: the namespace and the key
 _REDIS_KEY = rb"(?s)d(.{4})k(.*)"  # after the mark: the space and the key
 _TO_STRONG_SEPARATOR = rb".[^:/|#\x00-\x1f]*+[:/|#\0]"
@@ -71,8 +73,16 @@ def format_raw_key(raw: bytes, names: Mapping[int, str], *, limit: int = 0) -> s
         return "(the catalog of families)"
     # A split may have shortened a bound to a part of the id.
     family_id = int.from_bytes(raw[:PREFIX_BYTES].ljust(PREFIX_BYTES, b"\0")[len(RESERVED) :])
-    name = printable(names.get(family_id, f"family {family_id}"))
-    return f"{name}: {format_key(raw[PREFIX_BYTES:], limit=limit)}"
+    name, key = family_and_key(names.get(family_id, f"family {family_id}"), raw[PREFIX_BYTES:])
+    return f"{printable(name)}: {format_key(key, limit=limit)}"
+
+
+def family_and_key(family: str, key: bytes) -> tuple[str, bytes]:
+    """Return both as they are shown to a user. A row of the hidden family is shown by its purpose."""
+    if family != RECORDS_FAMILY:
+        return family, key
+    owner, rest = split_own_key(key)
+    return "(the declarations)" if owner is None else f"(the indexes of {owner})", rest
 
 
 def is_text(data: bytes) -> bool:
@@ -109,11 +119,14 @@ def typed_text(key: bytes) -> str | None:
     parsed_bytes = max((end for _, end in parts), default=0)
     if not parts or parsed_bytes != len(key):
         return None
-    texts = [_part_text(part) for part, _ in parts]
-    if len(texts) > 1:
-        return f"({', '.join(texts)})"
     # A single UUID or date stands alone. Any other single part is written as a tuple of one.
-    return texts[0] if texts[0].endswith(")") else f"({texts[0]},)"
+    text = tuple_text([part for part, _ in parts])
+    return text[len("(") : -len(",)")] if len(parts) == 1 and text.endswith("),)") else text
+
+
+def tuple_text(parts: Sequence[object]) -> str:
+    """Return the notation of a key with these parts, or of the first parts of one."""
+    return f"({', '.join(map(_part_text, parts))}{',' * (len(parts) == 1)})"
 
 
 def _string(data: bytes) -> str:
@@ -130,7 +143,7 @@ def _part_text(part: object) -> str:
         return quote_bytes(part)
     if isinstance(part, date):
         return f'{type(part).__name__}("{part.isoformat()}")'
-    return repr(part) if isinstance(part, int | float) else f'UUID("{part}")'
+    return repr(part) if isinstance(part, int | float | None) else f'{type(part).__name__}("{part}")'
 
 
 def next_prefix(key: bytes, known: int) -> bytes:
@@ -179,8 +192,25 @@ def parse_typed(text: str) -> bytes | None:
     try:
         name, _, _ = text.partition("(")
         return _encode(name, [_parse_part(part) for part in re.findall(_PART, text)])
-    except (ValueError, OverflowError) as error:
+    except (ValueError, ArithmeticError) as error:
         raise UsageError(f"{text[:80]!r} is not a valid key: {error}") from None
+
+
+def spelled_parts(text: str) -> list[bytes | None] | None:
+    """Return the spelling of each part of a typed key, without its quotes and its type, for a declaration to convert.
+
+    The part `None` has no spelling. Return None if `text` is no typed key."""
+    if typed_end(text) != len(text) or text.startswith(("cache", "redis")):
+        return None
+    return [None if part == "None" else _spelling(part) for part in re.findall(_PART, text)]
+
+
+def _spelling(part: str) -> bytes:
+    if part.endswith(")"):
+        _, _, part = part[:-1].partition("(")
+    if part.endswith("'"):
+        return part.removeprefix("b")[1:-1].encode("utf-8", "surrogateescape")
+    return parse_literal(part) if part.endswith('"') else part.encode()
 
 
 def unfinished_prefix(text: str) -> bytes:
@@ -210,7 +240,7 @@ def unfinished_prefix(text: str) -> bytes:
 def _encode(name: str, parts: list[Any]) -> bytes:
     """Return the key with these parts. `name` is the word before the parenthesis, which is empty for a tuple."""
     if name not in ("int", "cache", "redis"):
-        return Parts([type(part) for part in parts]).encode(parts)
+        return Parts([Part(int, is_optional=True) if part is None else type(part) for part in parts]).encode(parts)
     match name, [part.encode() if isinstance(part, str) else part for part in parts]:
         case "int", [int(number)]:
             return key_codec(int).encode(number)
@@ -225,6 +255,7 @@ def _encode(name: str, parts: list[Any]) -> bytes:
 
 def _parse_part(text: str) -> Any:
     """Return the Python value of a text that matches `_PART`."""
+    from decimal import Decimal
     from uuid import UUID
 
     if is_uuid(text):
@@ -233,13 +264,13 @@ def _parse_part(text: str) -> Any:
         name, _, argument = text[:-1].partition("(")
         parsers: dict[str, Callable[[str], object]] = {
             "UUID": UUID,
+            "Decimal": Decimal,
             "date": date.fromisoformat,
             "datetime": datetime.fromisoformat,
         }
         return parsers[name](_parse_part(argument))
     if text.endswith(('"', "'")):
-        data = parse_literal(text) if text.endswith('"') else text.removeprefix("b")[1:-1].encode()
-        return data if text.startswith("b") else data.decode()
-    if text in ("True", "False"):
-        return text == "True"
+        return _spelling(text) if text.startswith("b") else _spelling(text).decode()
+    if text in ("True", "False", "None"):
+        return None if text == "None" else text == "True"
     return int(text) if text.lstrip("-").isdigit() else float(text)

@@ -16,6 +16,7 @@ from nokv.admin.maintenance import views
 from nokv.admin.maintenance.facts import Facts, store_status
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import Health
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.hints import Target
 from nokv.client.aio import AsyncClusterClient
 from nokv.cluster.keyspace import PREFIX_BYTES, in_area
@@ -111,9 +112,9 @@ class Watcher:
     async def family_names(self) -> dict[int, str]:
         """Read the catalog of families, and return their names by id."""
         async with AsyncClusterClient(self._coordinators, timeout_s=EXTRA_S, tls_dir=self._admin.tls) as client:
-            families = await client.families()
+            families = await client._stored_families()
         self._family_names.update((number, name) for name, number in families.items())
-        return {number: name for name, number in families.items()}
+        return {number: name for name, number in families.items() if name != RECORDS_FAMILY}
 
     async def _read_log(self, facts: Facts) -> list[Json]:
         """Return the new events of the rooted log, except for those that `facts` do not show yet."""

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from nokv._ext.db.apply import WritableStore
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import ReadOnlyWal, Wal
 
@@ -31,7 +32,7 @@ def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
             "memtable": len(view.mem) + sum(len(table) for table in immutables),
             "sequence": db.sequence,
             "snapshots": len(db._snapshot_sequences()),
-            "families": len(versions.families),
+            "families": len(versions.families.keys() - {RECORDS_FAMILY}),
         },
         "write": {
             "puts": db._puts,

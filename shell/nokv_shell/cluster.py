@@ -83,7 +83,7 @@ class ClusterTarget:
         if self._directory and "--dir" in options:
             words = ["--dir", self._directory]
         elif options == {"--workdir"} and not command.arguments:  # It works only on a directory, and has none.
-            hint = "region check compares replicas" if command.name == "check" else "name one with --db"
+            hint = "name one with --db"
             raise NotSupported(f"{command.name} needs a directory, and {self.label} is a cluster", hint=hint)
         return words + self.certificate(command) if words else []
 

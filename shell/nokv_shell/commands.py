@@ -10,10 +10,10 @@ from nokv.cli.output import output_option
 from nokv.cli.paths import TargetPath
 from nokv.cli.tree import summaries
 
-DATA = frozenset({"get", "exists", "put", "edit", "del", "ttl", "expire", "scan", "keys", "count"})
+DATA = frozenset({"get", "exists", "put", "edit", "patch", "del", "ttl", "expire", "scan", "keys", "count"})
 """Commands that use the session's open database, or its transaction."""
 
-WRITES = frozenset({"put", "edit", "del", "expire"})
+WRITES = frozenset({"put", "edit", "patch", "del", "expire"})
 """The commands of `DATA` that change keys."""
 
 IN_FAMILY = DATA | {
@@ -23,7 +23,7 @@ IN_FAMILY = DATA | {
 """Commands that work on the family that `use` has selected."""
 
 QUICK = DATA | {
-    *("families", "du"),
+    *("families", "describe", "du"),
     *("status", "stats", "regions", "stores", "lease", "execution", "explain get", "version", "cluster status"),
     *("region list", "region show", "store list", "root log", "root status", "root snapshot", "root transitions"),
     *("hot", "slow", "blockers", "elections"),

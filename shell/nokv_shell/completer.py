@@ -1,4 +1,4 @@
-"""Tab completion for commands, options, choices and paths, and for the target's keys, regions and processes.
+"""Tab completion for commands, options and paths, and for the target's keys, fields, indexes, regions and processes.
 
 `Offers` are candidates, each with its description. The kinds of tokens are those of `nokv.cli.words`. A *typed key* is
 one such as `("ada", 450)` or `int(450)`.
@@ -12,8 +12,9 @@ import click
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
 from prompt_toolkit.document import Document
 
-from nokv.api.literal import format_literal
-from nokv.cli.selection import Selection, families_of
+from nokv.api.literal import format_literal, printable
+from nokv.api.schema.model import State
+from nokv.cli.selection import Selection, declared_families, families_of
 from nokv.cli.tree import summaries
 from nokv.cli.words import Token, file_word, readable, tokenize
 from nokv.cluster.keyspace import in_area
@@ -79,6 +80,9 @@ class ShellCompleter(Completer):
         """Return the candidates for the word that is being typed, each with its description."""
         word, expected, target = typing.text, command.expected, self._session.target
         name = "" if expected is None else expected.name or ""
+        family = command.option("--family") or self._session.family
+        if command.path[:1] == ("index",):  # Its first argument is the family.
+            family = next((token.word() for token, each in command.parts if each and each.name == "family"), None)
         found: Offers = {}
         if word.startswith("-"):
             for option in command.options.values():
@@ -95,25 +99,55 @@ class ShellCompleter(Completer):
             setting, _ = command.parts[0]
             found = dict.fromkeys(SETTINGS.get(setting.text, ()), "")
         elif name == "family":
-            found = self._lookup((target, name), self._families)
-        elif takes_bytes(expected) and name != "value":
-            family = command.option("--family") or self._session.family
+            only_declared = command.path[0] in ("describe", "index")
+            found = self._lookup((target, name, only_declared), lambda: self._families(only_declared=only_declared))
+        elif name in ("index_name", "fields", "changes"):
+            found = self._lookup((target, family, name), lambda: self._declared(family, name))
+        elif takes_bytes(expected) and name != "value" and "--index" not in command.given:
             return self._lookup((target, family, word), lambda: self._keys(family, typing))
         elif name in OF_THE_CLUSTER and (name != "name" or command.path[0] == "cluster"):
             found = self._lookup((target, name), lambda: self._members(name))
         start = word if command.path else word.lower()
         return {text: meta for text, meta in found.items() if text.startswith(start)}
 
-    def _families(self) -> Offers:
-        return {format_literal(name.encode()): "" for name in families_of(self._session.target.data())}
+    def _families(self, *, only_declared: bool) -> Offers:
+        store = self._session.target.data()
+        declared = declared_families(store)
+        names = declared if only_declared else families_of(store)
+        return {format_literal(name.encode()): "declared" * (name in declared) for name in names}
+
+    def _declared(self, family: str | None, name: str) -> Offers:
+        """Return the indexes or the fields of a declared family, whichever the parameter `name` takes."""
+        types = Selection(self._session.target.data(), family).types
+        if types is None:
+            return {}
+        if name == "index_name":
+            definitions = (index.definition for index in types.declaration.indexes_in(State.BUILDING, State.READY))
+            return {format_literal(each.name.encode()): printable(str(each)) for each in definitions}
+        fields = {printable(path): printable(str(field.type)) for path, field in types.fields()}
+        if name == "fields":
+            return fields
+        return {f"{path}=": kind for path, kind in fields.items() if path not in types.schema.key_fields}
 
     def _keys(self, family: str | None, typing: Token) -> Offers:
         """Return the first keys that begin with the word, each with the start of its value."""
-        data, word = Selection(self._session.target.data(), family).data, typing.text
+        selection, word = Selection(self._session.target.data(), family), typing.text
+        types = selection.types
+        key_text = format_key if types is None else types.key_text
+        value_text = types.value_text if types is not None and types.knows_values else readable
 
-        def starting(prefix: bytes) -> Offers:
-            pairs = data.scan(prefix=prefix, limit=KEYS_MAX)
-            return {format_key(key): readable(value, 40)[:40] for key, value in pairs}
+        def starting(prefix: bytes | None = None, start: bytes | None = None) -> Offers:
+            pairs = selection.data.scan(start, prefix=prefix, limit=KEYS_MAX)
+            return {key_text(key): value_text(value, 40)[:40] for key, value in pairs}
+
+        if types is not None and types.has_encoded_keys:
+            if types.schema.key.type.name == "uuid" and not begins_typed(word):
+                found = starting(unfinished_prefix(f'UUID("{word}'))
+            elif begins_typed(word):
+                found = starting(unfinished_prefix(word))
+            else:
+                found = starting(start=types.key(word.encode(errors="replace"), is_bound=True))
+            return {text: meta for text, meta in found.items() if text.startswith(word)}
 
         closed = typing
         if typing.kind == "open":  # The word lacks its closing quote.
@@ -140,7 +174,7 @@ class ShellCompleter(Completer):
         # What is left is a region. Its bounds are shown with the names of the families that they belong to.
         regions = view["regions"]
         has_families = view["healthy"] and any(in_area(region["start_key"]) for region in regions)
-        families = families_of(self._session.target.data()) if has_families else {}
+        families = self._session.target.data()._stored_families() if has_families else {}
         names = {number: family for family, number in families.items()}
 
         def bound(key: bytes) -> str:

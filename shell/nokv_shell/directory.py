@@ -17,7 +17,7 @@ from nokv.errors import Corruption, NotFound, NotSupported
 from nokv_shell.grammar import Command
 from nokv_shell.target import target_options
 
-OF_A_DIRECTORY = frozenset({"check", "repair", "migrate"})
+OF_A_DIRECTORY = frozenset({"repair", "migrate"})
 """Commands whose --workdir is the session's database, even though they have no --coordinator."""
 
 

@@ -68,6 +68,8 @@ class Command:
         for token, parameter in self.parts:
             if parameter is not None and takes_bytes(parameter):
                 words.append(token.argument(is_value=parameter.name == "value", forms=forms, prompt=prompt))
+            elif parameter is not None and parameter.name == "changes":
+                words.append(token.assignment())
             else:
                 words.append(token.text.rstrip("=") if token.kind == "option" else token.word())
         return words
@@ -218,6 +220,8 @@ def _check_arguments(command: Command) -> None:
         hint = 'use straight quotes: "two words"'
     elif first_characters & set("{["):
         hint = "this is not valid JSON; put other text with spaces in quotes"
+    elif "(" in first_characters:
+        hint = 'a text in a tuple needs quotes, as in ("web", 7)'
     elif command.arguments > len(wanted):
         hint += "; put text with spaces in quotes"
     count = f"{'' if required else 'at most '}{len(wanted)} argument{'s' * (len(wanted) > 1)}"

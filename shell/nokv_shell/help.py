@@ -12,8 +12,8 @@ from nokv_shell.grammar import read
 from nokv_shell.target import target_options
 
 TOPICS = {
-    "data": "get exists put edit del ttl expire scan keys count sql tail",
-    "families": "families use family",
+    "data": "get exists put edit patch del ttl expire scan keys count sql tail",
+    "families": "families use family describe index",
     "transaction": "begin commit rollback txn",
     "move data": "import export copy backup digest migrate",
     "diagnose": "status \\top watch hot slow blockers elections explain stats doctor",
@@ -32,6 +32,8 @@ b"\\x00\\xff"      bytes; also hex:00ff, b64:AP8=
 
 ("ada", 450)     a typed key; ("ada",) is a prefix of it
 UUID("6f1c...")  also int(450), date("2026-03-01"), datetime("...")
+7, 2026-03-01    a key of a declared family, which knows its type
+title="a b"      a field of patch; also labels=["a", "b"], assignee=None
 
 scan | wc -l     output goes to a program
 scan > all.txt   or to a file"""

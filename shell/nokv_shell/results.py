@@ -1,6 +1,6 @@
 """The shell's side of `nokv.cli.host`: it supplies the open database, and prints values as they would be typed."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from nokv.api import Store, Transaction
@@ -8,7 +8,7 @@ from nokv.api.literal import format_literal
 from nokv.backup.transfer.bulk import is_full
 from nokv.cli.editable import laid_out
 from nokv.cli.layout import columns, cut, padded, width_of
-from nokv.cli.notation import key_formatter
+from nokv.cli.notation import key_formatter, value_for_program, value_types
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
 from nokv.cli.words import READABLE_JSON_BYTES_MAX, on_screen, readable
@@ -51,17 +51,18 @@ class Results:
         """Print one result and return True, or return False to leave it to the command's own formatting."""
         if kind == "stats" and self._target is not None and payload["source"] == "workdir":
             payload["stats"] = self._target.stats()  # the counters of this session, not those of a new handle
+        types = value_types()
         if self._one_line:
             text = json_text(SHELL_KINDS.get(kind, kind), payload)
         elif kind != "value" or output != "table":
             return False
         elif self._piped:
-            text = payload["value"].decode("utf-8", "surrogateescape")
-        elif self._sink.terminal:
+            text = value_for_program(payload["value"]).decode("utf-8", "surrogateescape")
+        elif self._sink.terminal and (types is None or types.schema.value.form == "json"):
             value = payload["value"]
             text = on_screen(laid_out(value) if len(value) <= READABLE_JSON_BYTES_MAX else value, lines=True)
         else:
-            text = format_literal(payload["value"])
+            text = format_literal(payload["value"]) if types is None else types.value_text(payload["value"])
         self._sink.write(text + "\n")
         return True
 
@@ -107,20 +108,21 @@ class Results:
         if "value" not in page[0]:
             return keys
         pairs = zip(keys, (row["value"] for row in page), strict=True)
+        declared = None if (types := value_types()) is None else types.value_text
         if self._piped:
-            return (f"{key}  {readable(value)}" for key, value in pairs)
+            return (f"{key}  {(declared or readable)(value)}" for key, value in pairs)
         if not self._sink.terminal:
             width = min(max(map(len, keys)), KEY_WIDTH)
-            return (f"{key.ljust(width)}  {format_literal(value)}" for key, value in pairs)
+            return (f"{key.ljust(width)}  {(declared or format_literal)(value)}" for key, value in pairs)
         screen = columns()
         width = min(max(map(width_of, keys)), screen // 2)
-        return (_fitted(padded(key, width), value, screen) for key, value in pairs)
+        return (_fitted(padded(key, width), value, screen, declared or on_screen) for key, value in pairs)
 
 
-def _fitted(key: str, value: bytes, screen: int) -> str:
+def _fitted(key: str, value: bytes, screen: int, formatted: Callable[[bytes, int], str]) -> str:
     """Format a row for the screen. Only the value is truncated, so that the key can be copied."""
     room = max(screen - width_of(key) - 2, 8)
-    return f"{paint(key, 'accent')}  {cut(on_screen(value, 4 * room), room)}"
+    return f"{paint(key, 'accent')}  {cut(formatted(value, 4 * room), room)}"
 
 
 def _pages(rows: Iterable[Row]) -> Iterator[list[Row]]:

@@ -49,7 +49,7 @@ SCAN_LIMIT = 20
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 POINT_ARGUMENTS = {"get": 1, "put": 2, "del": 1}
 """The commands that can work on a single key, and their number of arguments when they do."""
-KEY_COMMANDS = frozenset({"get", "exists", "ttl", "expire", "put", "del"})
+KEY_COMMANDS = frozenset({"get", "exists", "ttl", "expire", "put", "patch", "del"})
 KEY_OPTIONS = frozenset({"--family", "--ttl", "--keep-ttl", "--raw", "--json", "--output", "--typed"})
 """With no other options than these, the KEY_COMMANDS read or write only the keys that they name."""
 REFRESH_S = 0.01
@@ -278,6 +278,8 @@ class Session:
             words += self.target.certificate(command)
         if self.family is not None and self._uses_selected_family(command):
             words += ["--family", self.family]
+        if self.family is not None and command.name == "describe" and not (command.arguments or names_target(command)):
+            words.append(self.family)
         has_format = command.given.keys() & {"--json", "--output"} or command.name == "del"  # it answers "ok"
         if self.settings["output"] != "table" and "--json" in command.options and not has_format:
             words += ["--output", "jsonl"]

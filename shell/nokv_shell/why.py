@@ -16,6 +16,8 @@ from nokv_shell.target import Target, names_target
 MEANINGS: dict[type, tuple[str, str]] = {
     errors.UsageError: ("The line was not understood.", "help"),
     errors.NotFound: ("The target answered, but has nothing with this name.", ""),
+    errors.Duplicate: ("Another record has this value of a unique index. Nothing was written.", "describe"),
+    errors.SchemaMismatch: ("The records and the declaration of the family do not agree.", "describe"),
     errors.ReadOnly: ("Nothing was changed. A session only reads until you allow changes.", "\\writemode on"),
     errors.Locked: ("One process at a time writes to a directory. Reading works beside it.", "\\writemode off"),
     errors.ModeError: ("A promoted directory belongs to its cluster, which does the writing.", "migrate status"),
@@ -89,7 +91,8 @@ def _findings(
         data = selection.data
         key = selection.key(word.argument(forms=Forms.ALL))
         near = [*(data.scan(None, key, reverse=True, limit=2) if key else ()), *data.scan(key, limit=2)]
-        names = ", ".join(format_key(found, limit=60) for found, _ in sorted(near))
+        formatted = format_key if selection.types is None else selection.types.key_text
+        names = ", ".join(formatted(found, limit=60) for found, _ in sorted(near))
         yield "now", f"the nearest keys are {names}" if near else "this family has no keys at all"
     elif isinstance(error, errors.Unavailable | errors.RetryError) and not isinstance(error, errors.Conflict):
         view = target.view()

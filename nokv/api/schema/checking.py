@@ -20,7 +20,6 @@ from nokv._ext.typed.entries import IndexPlan, Keeper
 from nokv.api.hidden import RECORDS_FAMILY, declaration_key
 from nokv.api.schema.driving import resolved
 from nokv.api.schema.keepers import keeper_to_read
-from nokv.api.schema.model import Phase
 from nokv.api.schema.procedures import Progress
 from nokv.errors import NotFound, UsageError
 
@@ -61,9 +60,9 @@ class Fault:
     def remedy(self) -> str:
         """What repairs this fault."""
         if self.index is None:
-            return "correct that record with nokv put, or delete it with nokv del"
+            return f"correct that record of {self.family} with nokv patch or put, or delete it with nokv del"
         rebuild = shlex.join(["nokv", "index", "rebuild", self.family, self.index])
-        return f"change or delete one of them, and then: {rebuild}" if self.kind is FaultKind.DUPLICATE else rebuild
+        return f"change or delete one of the two, and then: {rebuild}" if self.kind is FaultKind.DUPLICATE else rebuild
 
     def __str__(self) -> str:
         return f"{self.problem} ({self.remedy})"
@@ -87,7 +86,7 @@ async def check_indexes(db: Any, family: str, progress: Progress | None = None) 
         if keeper.declaration is None:
             assert keeper.refusal is not None
             raise keeper.refusal()
-        if keeper.declaration.outdated or keeper.declaration.phase is not Phase.DECLARED:
+        if not keeper.declaration.can_be_checked:
             return []
         return await _Comparison(keeper, snapshot.family(family), hidden, progress).faults()
     finally:

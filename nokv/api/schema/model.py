@@ -196,6 +196,11 @@ class Declaration:
     features: tuple[str, ...] = ()
     """What a writer must know beyond this format. A release refuses to write if there is one that it does not know."""
 
+    @property
+    def can_be_checked(self) -> bool:
+        """False during an adoption or an upgrade, when some records need not fit."""
+        return self.phase is Phase.DECLARED and not self.outdated
+
     def indexes_in(self, *states: State) -> list[StoredIndex]:
         return [index for index in self.indexes if index.state in states]
 

@@ -63,7 +63,7 @@ def _merged(kind: Type, new: bytes, old: bytes) -> bytes:
                 new_fields[name] = _merged(inner, new_fields[name], stored)
         elif kind.traits.extra_fields != "allow":  # Such a class has read the field, and has removed it on purpose.
             new_fields.setdefault(name, stored)
-    return _joined(new_fields)
+    return joined_object(new_fields)
 
 
 def _merged_items(kind: Type, new_items: list[bytes], old_items: list[bytes]) -> list[bytes]:
@@ -99,9 +99,9 @@ def _known_part(kind: Type, data: bytes) -> bytes:
         return data
     own = {field.stored: field.type for field in kind.fields}
     types = {name: own.get(name, kind.items) for name in fields}
-    return _joined({name: _known_part(inner, fields[name]) for name, inner in types.items() if inner is not None})
+    return joined_object({name: _known_part(inner, fields[name]) for name, inner in types.items() if inner is not None})
 
 
-def _joined(fields: dict[str, bytes]) -> bytes:
+def joined_object(fields: dict[str, bytes]) -> bytes:
     members = (b"%b:%b" % (json.dumps(name, ensure_ascii=False).encode(), value) for name, value in fields.items())
     return b"{%b}" % b",".join(members)

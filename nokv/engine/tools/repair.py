@@ -127,16 +127,24 @@ class RepairReport:
 
 
 def check(
-    path: str | os.PathLike[str], *, files: Files | None = None, progress: Callable[[int, int], None] | None = None
+    path: str | os.PathLike[str],
+    *,
+    indexes: bool = True,
+    files: Files | None = None,
+    progress: Callable[[int, int], None] | None = None,
 ) -> CheckReport:
     """Read every byte of a closed directory and report its damage. Nothing is changed.
 
+    If its files are healthy, the declared families are then compared with their indexes, unless `indexes` is false.
     `progress` gets the bytes that have been read, and their total.
     Raises NotFound (there is no database), UsageError (`path` is a file), Locked, and NotSupported (a newer format)."""
     path = directory_name(path)
     files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=True):
         found = find_damage(files, path, progress)
+        has_declarations = RECORDS_FAMILY in found.families and not found.problems
+        if indexes and has_declarations and read_mode(path, files).mode == STANDALONE:
+            found.problems += _index_faults(path, files)
     return CheckReport(
         path,
         tables=len(found.healthy) + len(found.damaged),
@@ -144,6 +152,14 @@ def check(
         size_bytes=sum(meta.size for meta, _ in found.healthy),
         problems=tuple(found.problems),
     )
+
+
+def _index_faults(path: str, files: Files) -> list[str]:
+    from nokv.api.schema.checking import check_indexes
+    from nokv.api.schema.driving import finish
+
+    with open_db(path, read_only=True, files=files) as db:
+        return [str(fault) for name in db.families() for fault in finish(check_indexes(db, name))]
 
 
 def repair(

@@ -47,7 +47,7 @@ def test_db_detects_the_kind_of_target(monkeypatch):
     assert ok("get", "a", *AT) == "1\n"
     assert "exclude each other" in call("get", "a", *AT, "--workdir", "data").stderr
     assert "is a database, not a cluster" in call("stores", *AT).stderr
-    assert "needs a database directory" in call("check", "--db", "127.0.0.1:1").stderr
+    assert "needs a database directory" in call("repair", "--db", "127.0.0.1:1").stderr
     for address in ("127.0.0.1:1", "nokv://127.0.0.1:1"):
         assert "no coordinator answers at 127.0.0.1:1" in call("stores", "--db", address).stderr
     nokv.open("host:1").close()

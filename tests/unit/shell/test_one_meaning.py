@@ -169,7 +169,7 @@ def test_the_orders_of_one_customer(route):
 
 
 def test_every_key_of_every_command_goes_through_the_one_parser(tmp_path, monkeypatch):
-    def meaning(_selection, word):
+    def meaning(_selection, word, **_):
         raise UsageError(f"parsed as {word.typed!r}")
 
     monkeypatch.chdir(tmp_path)

@@ -334,6 +334,7 @@ def _with_family(row: object) -> object:
     """Return a row whose raw key is split into the name of a family and the key that a program uses."""
     from nokv.cli.family_names import current_family_names
     from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, RESERVED, in_area
+    from nokv.cluster.keytext import family_and_key
 
     if not isinstance(row, dict) or "key" not in row:
         return row
@@ -343,7 +344,8 @@ def _with_family(row: object) -> object:
     if not in_area(raw):
         return {**row, "family": PLAIN.name, "key": PLAIN.unwrap(raw)}
     family_id = int.from_bytes(raw[len(RESERVED) : PREFIX_BYTES])
-    return {**row, "family": current_family_names().get(family_id, f"family {family_id}"), "key": raw[PREFIX_BYTES:]}
+    family, key = family_and_key(current_family_names().get(family_id, f"family {family_id}"), raw[PREFIX_BYTES:])
+    return {**row, "family": family, "key": key}
 
 
 def _keys(first: bytes, count: int = 1) -> str:

@@ -142,8 +142,9 @@ def _sides(source: Endpoint, target: Endpoint, family: str | None, to_family: st
 def _prefix(text: str, sides: tuple[_Side, _Side], family: str | None, *, replace: bool) -> bytes:
     """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
     # A word may be text or a typed key (`notation.py`). If it can only be text, the stored keys need not be read.
+    # In a named family, the declared types may give any word a meaning.
     word = key_word(text, family, "prefix")
-    if word.typed is None and not word.may_match_a_tag:
+    if word.typed is None and not word.may_match_a_tag and family in (None, PLAIN_NAME):
         return word.plain
 
     # Otherwise the stored keys decide: those of FROM, and with `replace` also those of TO.

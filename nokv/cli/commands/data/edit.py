@@ -12,7 +12,7 @@ import click
 
 from nokv.cli.editable import from_editable, to_editable
 from nokv.cli.host import Data
-from nokv.cli.notation import any_shape_option, key_text, notation_options, typed_choice
+from nokv.cli.notation import any_shape_option, key_text, notation_options, typed_choice, value_types
 from nokv.cli.selection import select
 from nokv.cli.shapes import JSON_SHAPES, value_shape
 from nokv.cli.streams import output_descriptor
@@ -38,17 +38,27 @@ def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
         old = selection.data.get(wanted)
         if old is None:
             raise selection.missing(wanted)
+    types = value_types()
 
     # 2. Let the user edit it. `typed_choice` is False only after --no-typed.
     is_raw = any_shape or typed_choice() is False
-    shown = old if is_raw else to_editable(old)
+    is_converted = types is not None and not is_raw and types.schema.value.form not in ("json", "bytes")
+    if types is not None and is_converted:
+        shown = types.value_for_program(old) + b"\n"
+    else:
+        shown = old if is_raw else to_editable(old)
     with _draft(shown, ".json" if value_shape(old) in JSON_SHAPES.values() else ".txt") as path:
         _run_editor(path)
         edited = path.read_bytes()
         if edited == shown:
             click.echo("unchanged")
             return
-        new = edited if is_raw else from_editable(edited, old)
+        if types is not None and is_converted:
+            new = types.value(edited.removesuffix(b"\n"))
+        else:
+            new = edited if is_raw else from_editable(edited, old)
+        if types is not None:
+            types.check(wanted, new)
 
         # 3. Store the result, unless another writer has changed the key. Any error keeps the edited file.
         def replace(data: Data) -> None:

@@ -1,16 +1,20 @@
 """`nokv family create | drop`: add a column family to a directory or a cluster, or delete one."""
 
+from contextlib import suppress
+
 import click
 
+from nokv.api.hidden import check_not_hidden
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
+from nokv.cli.notation import current_types, print_by
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, database_options, open_data, timeout_option
 from nokv.engine.directory.mode import STANDALONE
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.tree.versions import RESERVED_FAMILIES
-from nokv.errors import UsageError
+from nokv.errors import Corruption, NotSupported, UsageError
 
 COMMANDS = {
     "create": (".data.family:create", "Create an empty column family."),
@@ -30,6 +34,7 @@ def family() -> None:
 @output_option
 def create(name: str, target: Target, timeout_s: float, output: str) -> None:
     """Create the column family NAME, unless it exists."""
+    check_not_hidden(name)
     with open_data(target, write=True, timeout_s=timeout_s) as store:
         is_directory = store.mode == STANDALONE
         if is_directory and name == VERSIONS_FAMILY:
@@ -55,11 +60,14 @@ def drop(family: str, target: Target, confirm: str, dry_run: bool, timeout_s: fl
         selection = Selection(store, family)
         if selection.family is None:
             raise UsageError("the plain family cannot be dropped", hint="del --prefix deletes keys")
+        with suppress(Corruption, NotSupported):  # A declaration that cannot be read goes with its family.
+            print_by(selection.types)
+        what = family if current_types() is None else f"{family}, its declaration and its indexes,"
         if dry_run:
-            text = f"would drop the family {family} with {selection.preview() or 'no keys'}"
+            text = f"would drop the family {what} with {selection.preview() or 'no keys'}"
         else:
             if wants_name(confirm):
-                effect = "" if confirm else f"This drops {family} with {selection.preview() or 'no keys'}"
+                effect = "" if confirm else f"This drops {what} with {selection.preview() or 'no keys'}"
                 ask_name(family, confirm, effect)
             store.drop_family(family)
             text = f"dropped the family {family}"

@@ -19,18 +19,23 @@ from typing import Any, NamedTuple
 
 import click
 
+from nokv.api.arguments import successor
 from nokv.api.durations import parse_duration_ms
+from nokv.api.hidden import RECORDS_FAMILY, own_prefix
 from nokv.api.literal import format_literal
 from nokv.cli.confirm import ask_yes, at_terminal, dry_run_option
 from nokv.cli.host import Data, at_prompt, current_host
 from nokv.cli.notation import (
     any_shape_option,
+    current_types,
     key_fields,
     key_formatter,
     key_text,
     key_word,
     notation_options,
     typed_choice,
+    value_fields,
+    value_for_program,
     value_text,
     value_word,
 )
@@ -98,8 +103,8 @@ def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
 def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, output: str) -> None:
     """Print the value of KEY. The exit code is 3 if the key does not exist.
 
-    KEY is text, or a typed key such as ("ada", 450). For bytes, give --decode. Several keys are read from one
-    snapshot, and each is printed with its value.
+    KEY is text, or a typed key such as ("ada", 450). For bytes, give --decode. In a declared family, keys and values
+    have its types. Several keys are read from one snapshot, and each is printed with its value.
     """
     if len(key) > 1:
         if raw:
@@ -108,11 +113,12 @@ def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, outpu
         return
     wanted, value = _read(target, key[0], timeout_s)
     if output != "table" or (current_host() is not None and not raw):
-        emit("value", {**key_fields()(wanted), "value": value}, output, str)  # JSON, or the shell prints it.
+        emit("value", key_fields()(wanted) | value_fields()(value), output, str)  # JSON, or the shell prints it.
     elif sys.stdout.isatty() and not raw:
-        click.echo(value.decode() if is_text(value) else value_text(value))
+        shown = value_for_program(value)
+        click.echo(shown.decode() if is_text(shown) else value_text(value))
     else:
-        sys.stdout.buffer.write(value if raw else value + b"\n")
+        sys.stdout.buffer.write(value if raw else value_for_program(value) + b"\n")
         sys.stdout.buffer.flush()
 
 
@@ -124,7 +130,7 @@ def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, outpu
     with select(target, write=False, timeout_s=timeout_s) as selection:
         wanted = list(map(selection.key, texts))
         values = selection.data.get_many(wanted)
-        rows = [{**key_fields()(key), "value": value} for key, value in zip(wanted, values, strict=True)]
+        rows = [key_fields()(key) | value_fields()(value) for key, value in zip(wanted, values, strict=True)]
         emit_rows("values", rows, output, human)
         if None in values:
             raise selection.missing(wanted[values.index(None)])
@@ -179,7 +185,7 @@ def put(
     Both are text. For bytes, give --decode, and write hex:00ff or b"\\x00\\xff". Text that looks like such a form needs
     --text. A VALUE of - is read from standard input, so `- < FILE` stores a file. Without --ttl or --keep-ttl the key
     never expires. At the shell's prompt, the command asks first if several rows around it have a shape that this one
-    lacks, such as int(450) or JSON.
+    lacks, such as int(450) or JSON. A declared family refuses a record that does not fit.
     """
     if keep_ttl and lifetime is not None:
         raise UsageError("--ttl and --keep-ttl exclude each other")
@@ -366,7 +372,7 @@ def _print_ttl(key: bytes, left_ms: int | None, output: str) -> None:
 
 def _ttl_text(payload: dict[str, Any]) -> str:
     if payload["ttl_ms"] is None:
-        if (owner := owner_of(payload["key"])) is not None:
+        if current_types() is None and (owner := owner_of(payload["key"])) is not None:
             name, tool = owner
             return f"unknown, because {name} keeps the expiry in its own format: use {tool}"
         return "no expiry"
@@ -383,18 +389,25 @@ range_options = combined(
     click.option("--start", metavar="KEY", help="Start at this key."),
     click.option("--end", metavar="KEY", help="Stop before this key."),
 )
-"""Adds the argument and the options that select a range. `_bounds` converts them."""
+"""Adds the argument and the options that select a range. `_where` names them for a `Selection`."""
 
 
-def _bounds(
-    selection: Selection, key: str | None, prefix: str | None, start: str | None, end: str | None
-) -> dict[str, bytes]:
-    return selection.bounds(prefix if key is None else key, start, end)
+index_option = click.option(
+    "--index",
+    "index_name",
+    metavar="NAME",
+    help='Use this index of a declared family. A prefix or a bound is then its first fields, such as ("web", "open").',
+)
+
+
+def _where(key: str | None, prefix: str | None, start: str | None, end: str | None) -> dict[str, Any]:
+    return {"prefix": prefix if key is None else key, "start": start, "end": end}
 
 
 @click.command()
 @target_options
 @range_options
+@index_option
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @limit_option("keys", 100)
 @click.option("--keys-only", "--keys", is_flag=True, help="Print the keys without their values.")
@@ -402,13 +415,24 @@ def _bounds(
 @timeout_option
 @output_option
 def scan(
-    target: Target, reverse: bool, limit: int, keys_only: bool, timeout_s: float, output: str, **where: str | None
+    target: Target,
+    index_name: str | None,
+    reverse: bool,
+    limit: int,
+    keys_only: bool,
+    timeout_s: float,
+    output: str,
+    **where: str | None,
 ) -> None:
-    """List keys and values in key order: all of them, those that start with PREFIX, or a range."""
+    """List keys and values in key order, or in that of an index: all, those that start with PREFIX, or a range."""
+    order: dict[str, Any] = {"reverse": reverse, "limit": limit + 1 if limit else None}
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        bounds = _bounds(selection, **where)
-        pairs = selection.data.scan(**bounds, reverse=reverse, limit=limit + 1 if limit else None)
-        found = _print_entries(pairs, limit, output, keys_only=keys_only)
+        if index_name is not None:
+            rows = selection.scan_index(index_name, "keys" if keys_only else "pairs", **order, **_where(**where))
+            _print_entries(((key, b"") for key in rows) if keys_only else rows, limit, output, keys_only=keys_only)
+            return
+        bounds = selection.bounds(**_where(**where))
+        found = _print_entries(selection.data.scan(**bounds, **order), limit, output, keys_only=keys_only)
         if not found and output == "table":
             _note_hint(selection, bounds.get("prefix", b""), "scan")
 
@@ -424,12 +448,16 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
     """List the keys that match PATTERN, in key order. Without PATTERN, list all keys.
 
     * matches any bytes, ? one byte, [abc] one of these bytes and [!abc] any other. The command reads every key that
-    starts with the text before the first wildcard. A typed key matches the keys that begin with it.
+    starts with the text before the first wildcard. A typed key matches the keys that begin with it. In a declared
+    family whose keys are not text, a pattern is compared with each key as it is printed.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
         word = key_word(pattern, selection.family, "pattern")
-        wanted = selection.meaning(word)
-        if wanted == word.typed:
+        types = selection.types if selection.types is not None and selection.types.has_encoded_keys else None
+        if types is not None and word.typed is None and re.search(rb"[*?\[]", word.plain):
+            wanted, text = b"", word.plain.decode(errors="replace").replace("[^", "[!")
+            pairs = (pair for pair in selection.data.scan() if fnmatch.fnmatchcase(types.key_text(pair[0]), text))
+        elif (wanted := selection.meaning(word, is_bound=True)) == word.typed or types is not None:
             pairs = selection.data.scan(prefix=wanted)
         else:
             glob = wanted.replace(b"[^", b"[!")  # Redis negates a set with ^
@@ -445,10 +473,11 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
 
 def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> bool:
     """Print up to `limit` pairs (all of them if it is 0), and whether more follow. Return False if there are none."""
-    if output == "table" and current_host() is None and not sys.stdout.isatty() and not typed_choice():
+    is_typed = typed_choice() or current_types() is not None
+    if output == "table" and current_host() is None and not sys.stdout.isatty() and not is_typed:
         return _print_literals(iter(pairs), limit, keys_only=keys_only)
     tail = {"more": False}  # `emit_rows` reads this after the last row.
-    fields = key_fields()
+    fields, of_value = key_fields(), value_fields()
     formatted = key_formatter()
     value_bytes_max = terminal_limit(100)
     found = False
@@ -460,7 +489,7 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
             if limit and number == limit:
                 tail["more"] = True
                 return
-            yield fields(key) if keys_only else {**fields(key), "value": value}
+            yield fields(key) if keys_only else fields(key) | of_value(value)
 
     def human(row: dict[str, Any]) -> str:
         shown = formatted(row["key"])
@@ -491,15 +520,21 @@ def _print_literals(pairs: Iterator[tuple[bytes, bytes]], limit: int, *, keys_on
 @click.command()
 @target_options
 @range_options
+@index_option
 @notation_options
 @timeout_option
 @output_option
-def count(target: Target, timeout_s: float, output: str, **where: str | None) -> None:
-    """Count keys: all of them, those that start with PREFIX, or a range."""
+def count(target: Target, index_name: str | None, timeout_s: float, output: str, **where: str | None) -> None:
+    """Count keys, or the entries of an index: all of them, those that start with PREFIX, or a range."""
+    from nokv.api.derived import count_rows
     from nokv.cli.usage import count_with_progress
 
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        bounds = _bounds(selection, **where)
+        if index_name is not None:
+            total = count_rows(selection.scan_index(index_name, "entries", **_where(**where)))
+            emit("count", {"count": total}, output, lambda _: f"{total:,}")
+            return
+        bounds = selection.bounds(**_where(**where))
         total = count_with_progress(target, selection, bounds, timeout_s)
         emit("count", {"count": total}, output, lambda _: f"{total:,}")
         if not total and output == "table":
@@ -531,6 +566,9 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
             db.flush()  # The compaction flushes too, which would otherwise look like growth.
             before = db.table_bytes()
         compact_with_progress(target, selection, bounds)
+        if selection.types is not None and not bounds:
+            entries = own_prefix(selection.types.family)
+            selection.store.family(RECORDS_FAMILY).compact(entries, successor(entries))
         after = db.table_bytes() if measured else None
     text = "compacted" if before is None or after is None else f"compacted {size_text(before)} to {size_text(after)}"
     emit("compact", {"bytes_before": before, "bytes_after": after}, output, lambda _: text)

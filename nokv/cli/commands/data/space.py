@@ -9,13 +9,14 @@ from typing import Any
 
 import click
 
+from nokv.api.hidden import RECORDS_FAMILY, counter_key, own_prefix
 from nokv.cli.layout import columns, width_of
 from nokv.cli.notation import key_formatter, key_word, notation_options
 from nokv.cli.output import emit, limit_option, note, output_option, size_text, table, terminal_limit
 from nokv.cli.progress import ProgressLine
-from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
+from nokv.cli.selection import Selection, common_prefix, declared_families, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
-from nokv.cli.usage import FamilyUsage, estimate, largest_prefixes, refine, scan_usage
+from nokv.cli.usage import FamilyUsage, estimate, largest_prefixes, measure_entries, refine, scan_usage
 from nokv.cluster.keytext import typed_text
 from nokv.errors import NotSupported
 
@@ -42,11 +43,26 @@ exact_option = click.option("--exact", is_flag=True, help="Read all keys and val
 def families(target: Target, exact: bool, timeout_s: float, output: str) -> None:
     """List the column families, each with its number of keys and the bytes of its keys and values.
 
-    Small families are counted, and large ones are estimated. The family "plain" is the default one.
+    Small families are counted, and large ones are estimated. The family "plain" is the default one. A declared family
+    also has the size of its indexes.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
         usages = _measure(target, selection, prefix=b"", largest=0, timeout_s=timeout_s, exact=exact)
-    emit("families", {"families": list(map(_family_row, usages))}, output, _families_text)
+        indexes = _index_sizes(target, selection, timeout_s, exact=exact)
+    rows = [{**_family_row(each), "declared": each.name in indexes, **indexes.get(each.name, {})} for each in usages]
+    emit("families", {"families": rows}, output, _families_text)
+
+
+def _index_sizes(target: Target, selection: Selection, timeout_s: float, *, exact: bool) -> dict[str, Row]:
+    """Return the size of all indexes of each declared family, as further fields of its row."""
+    sizes = {}
+    for name in declared_families(selection.store):
+        if target.family in (None, name):
+            usage = measure_entries(target, selection.store, own_prefix(name), timeout_s, exact=exact)
+            counter = selection.store.family(RECORDS_FAMILY).get(counter_key(name))  # the only row that is no entry
+            size = usage.size - (0 if counter is None else len(counter_key(name) + counter))
+            sizes[name] = {"index_bytes": max(round(size), 0), "index_bytes_exact": usage.exact}
+    return sizes
 
 
 @click.command()
@@ -74,6 +90,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
         rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
+        indexes = {} if wanted else _index_sizes(target, selection, timeout_s, exact=exact)
 
         # Only a terminal has a default limit.
         is_default = click.get_current_context().get_parameter_source("limit") is click.core.ParameterSource.DEFAULT
@@ -89,6 +106,8 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         "keys": sum(row["keys"] for row in rows),
         "bytes": sum(row["bytes"] for row in rows),
         "families": rows,
+        "index_bytes": sum(row["index_bytes"] for row in indexes.values()),
+        "index_bytes_exact": all(row["index_bytes_exact"] for row in indexes.values()),
     }
     if exact:
         largest: list[Row] = [
@@ -209,14 +228,17 @@ def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
 
 
 def _numbers(row: Row, *, exact: bool) -> list[str]:
-    """Return the cells for the keys and the size of a row. Estimates begin with ~."""
+    return usage_cells(row["keys"], row["bytes"], exact=exact)
+
+
+def usage_cells(keys: int, size: int, *, exact: bool) -> list[str]:
+    """Return the cells for a number of keys and their bytes. Estimates begin with ~."""
     if exact:
-        return [f"{row['keys']:,}", size_text(row["bytes"])]
-    keys = round(row["keys"], 3 - len(str(row["keys"])))  # three significant digits
-    return [f"~{keys:,}", f"~{size_text(row['bytes'])}"]
+        return [f"{keys:,}", size_text(size)]
+    return [f"~{round(keys, 3 - len(str(keys))):,}", f"~{size_text(size)}"]  # three significant digits
 
 
-def _aligned(cells: list[list[str]]) -> list[list[str]]:
+def aligned(cells: list[list[str]]) -> list[list[str]]:
     """Align all columns but the first to the right."""
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return [[row[0], *map(str.rjust, row[1:], widths[1:], strict=True)] for row in cells]
@@ -225,8 +247,18 @@ def _aligned(cells: list[list[str]]) -> list[list[str]]:
 def _families_text(payload: Row) -> str:
     listed = payload["families"]
     cells = [[row["name"], *_numbers(row, exact=row["exact"])] for row in listed]
-    head, *rows = _aligned([["family", "keys", "size"], *cells])
-    return table(head, rows) + ("" if all(row["exact"] for row in listed) else f"\n{ESTIMATED}")
+    head, *rows = aligned([["family", "keys", "size"], *cells])
+    if any(row["declared"] for row in listed):
+        head.append("kind")
+        for shown, row in zip(rows, listed, strict=True):
+            indexes = f", with {_index_size(row)} of indexes" if row.get("index_bytes") else ""
+            shown.append("declared" * row["declared"] + indexes)
+    is_exact = all(row["exact"] and row.get("index_bytes_exact", True) for row in listed)
+    return table(head, rows) + ("" if is_exact else f"\n{ESTIMATED}")
+
+
+def _index_size(row: Row) -> str:
+    return ("" if row["index_bytes_exact"] else "~") + size_text(row["index_bytes"])
 
 
 def _du_text(payload: Row) -> str:
@@ -238,7 +270,7 @@ def _du_text(payload: Row) -> str:
     cells = [["family, prefix", "keys", "size", "share"]]
     for (label, row, exact), share in zip(parts, shares, strict=True):
         cells.append([label, *_numbers(row, exact=exact), f"{share:.0%}"])
-    cells = _aligned([*cells, ["total", *_numbers(payload, exact=payload["exact"]), ""]])
+    cells = aligned([*cells, ["total", *_numbers(payload, exact=payload["exact"]), ""]])
     head, *rows, total = cells
 
     # Each row ends with a bar for its share, in the room that the screen has left.
@@ -246,11 +278,13 @@ def _du_text(payload: Row) -> str:
     block = "█" if (sys.stdout.encoding or "utf-8").lower().startswith("utf") else "#"
     barred = [[*row, block * round(share * min(room, BAR_WIDTH))] for row, share in zip(rows, shares, strict=True)]
     text = table([*head, ""], [*barred, [*total, ""]])
+    if payload["index_bytes"]:
+        text += f"\nindexes take another {_index_size(payload)}, which describe lists"
 
     if "largest" in payload:
         largest = [(_shown(row["key"]), row["family"], size_text(row["bytes"])) for row in payload["largest"]]
         text += "\n\n" + table(["largest keys", "family", "size"], largest)
-    return text if payload["exact"] else f"{text}\n{ESTIMATED}"
+    return text if payload["exact"] and payload["index_bytes_exact"] else f"{text}\n{ESTIMATED}"
 
 
 def _parts(family: Row) -> list[tuple[str, Row]]:

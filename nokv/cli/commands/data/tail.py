@@ -10,7 +10,7 @@ from functools import partial
 import click
 
 from nokv.api import Change, Watcher
-from nokv.cli.notation import key_fields, key_formatter, notation_options, value_text
+from nokv.cli.notation import key_fields, key_formatter, notation_options, value_fields, value_text
 from nokv.cli.output import json_text, note, output_option
 from nokv.cli.selection import select
 from nokv.cli.target import Target, target_options, timeout_option
@@ -95,5 +95,5 @@ def _line(change: Change) -> str:
 
 def _document(change: Change) -> str:
     """Format a change as one line of JSON."""
-    fields = {"change": change.kind, **key_fields()(change.key), "value": change.value, "end": change.end}
+    fields = {"change": change.kind, **key_fields()(change.key), **value_fields()(change.value), "end": change.end}
     return json_text("change", {**fields, "sequence": change.sequence})

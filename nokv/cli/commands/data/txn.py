@@ -13,7 +13,7 @@ import click
 import nokv
 from nokv.cli.confirm import ask_yes, dry_run_option
 from nokv.cli.host import Data, at_prompt
-from nokv.cli.notation import any_shape_option, key_text, typed_option, value_text, value_word
+from nokv.cli.notation import any_shape_option, key_text, print_by, typed_option, value_text, value_word
 from nokv.cli.output import counted, emit, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, current_tls_dir, target_options, timeout_option
@@ -66,6 +66,7 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
     with _database(target, timeout_s) as db:
         # 2. Turn their words into bytes.
         selection = Selection(db, target.family)
+        print_by(selection.types)
         steps = [_operation(selection, *words) for words in parsed]
 
         # 3. Ask before storing a key or value whose shape, such as int or JSON, differs from that of its neighbours.

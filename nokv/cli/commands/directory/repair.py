@@ -1,7 +1,6 @@
-"""`nokv check | repair`: verify a directory, and salvage a damaged one."""
+"""`nokv repair`: salvage a damaged directory."""
 
 import dataclasses
-import shlex
 from functools import partial
 from typing import Any
 
@@ -12,25 +11,6 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, 
 from nokv.cli.output import emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import workdir_option
-from nokv.errors import Corruption
-
-
-@click.command()
-@workdir_option
-@output_option
-def check(workdir: str, output: str) -> None:
-    """Read every byte of a directory and verify it, without changing it. The exit code is 6 if it is damaged."""
-    with ProgressLine() as line:
-        report = nokv.check(workdir, progress=lambda done, total: line.update("checking", done, total))
-    text = f"{workdir}: {report.tables} tables, {report.entries} entries, {report.size_bytes} bytes"
-    text += "".join(f"\ndamaged: {problem}" for problem in report.problems) or ": healthy"
-    emit("check", {**dataclasses.asdict(report), "healthy": report.healthy}, output, lambda _: text)
-    if not report.healthy:
-        count = len(report.problems)
-        raise Corruption(
-            f"{workdir} has {count} problem{'s' if count > 1 else ''}",
-            hint=f"restore a backup, or keep what can be read: nokv repair --db {shlex.quote(workdir)}",
-        )
 
 
 @click.command()
