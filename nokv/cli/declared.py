@@ -14,7 +14,7 @@ from typing import Any
 from nokv._ext.typed.entries import Keeper
 from nokv._ext.typed.parts import Parts
 from nokv._ext.typed.rows import REFUSALS
-from nokv.api.literal import format_literal, quote_bytes
+from nokv.api.literal import format_literal, printable_json, quote_bytes
 from nokv.api.schema.indexes import IndexCodec
 from nokv.api.schema.keepers import index_places, keeper_for
 from nokv.api.schema.layouts import layout_codec, layout_parts
@@ -99,8 +99,13 @@ class DeclaredTypes:
         """Format a value on one line, without control characters. `limit` shortens a longer one."""
         if self.schema.value.form != "json":
             return self._values.text(value, limit)
-        text = value.decode("utf-8", "surrogateescape")
-        return _shortened(text, len(value), limit) if text.isprintable() else format_literal(value, limit=limit)
+        try:
+            text = value.decode()
+        except UnicodeDecodeError:
+            return format_literal(value, limit=limit)
+        if not text.isprintable():  # JSON has these three only between its tokens, and can escape any other character.
+            text = printable_json(re.sub(r"[\t\r\n]", " ", text))
+        return _shortened(text, len(value), limit)
 
     def value_for_program(self, value: bytes) -> bytes:
         """Return a value as a pipe gets it: a number or a tuple as text, and anything else as it is stored."""

@@ -82,7 +82,8 @@ def family_and_key(family: str, key: bytes) -> tuple[str, bytes]:
     if family != RECORDS_FAMILY:
         return family, key
     owner, rest = split_own_key(key)
-    return "(the declarations)" if owner is None else f"(the indexes of {owner})", rest
+    # The first byte of any other row says what it notes about the family whose name follows.
+    return ("(the declarations)", key[1:]) if owner is None else (f"(the indexes of {owner})", rest)
 
 
 def is_text(data: bytes) -> bool:

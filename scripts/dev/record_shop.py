@@ -60,21 +60,19 @@ def record_shop(folder: Path, address: str) -> list[str]:
         Terminal(folder, "nokv_shell.main", address, columns=COLUMNS) as second,
     ):
         run = terminal.run
-        search = [run("scan"), run("families"), run("use by_customer"), run('scan ("adda",)')]
-        number = re.findall(r'UUID\(".*?"\)', search[-1])[0]
-        search.append(run(f"get {number} --family orders"))
-        second.begin("tail --family by_customer")
+        search = [run("families"), run("use orders"), run("describe"), run("scan --index customer adda")]
+        number = re.findall(r"[0-9a-f-]{36}", search[-1])[0]
+        second.begin("tail --family orders")
         second.expect("following")
         correction = [
             run("\\writemode on"),
-            run("begin"),
-            run(f'del ("adda", {number})'),
-            run(f'put ("ada", {number}) ""'),
-            run("use orders"),
-            run(f'put {number} {{"customer":"ada","item":"tea","cents":450}}'),
-            run("commit"),
+            run(f"patch {number} customer=ada cents=4.50"),
+            run(f"patch {number} customer=ada"),
+            run("index add orders sales item cents"),
+            run('count --index sales --start ("tea", 400)'),
+            run("check"),
         ]
-        arrival = second.expect(r"(?:[0-9:]+  (?:put|del) .*\n){2}").rstrip()
+        arrival = second.expect(r"[0-9:]+  put .*\n").rstrip()
         second.press("\x03")
         second.expect("cancelled")
         (folder / "report.py").write_text(REPORT)

@@ -220,8 +220,8 @@ def _check_arguments(command: Command) -> None:
         hint = 'use straight quotes: "two words"'
     elif first_characters & set("{["):
         hint = "this is not valid JSON; put other text with spaces in quotes"
-    elif "(" in first_characters:
-        hint = 'a text in a tuple needs quotes, as in ("web", 7)'
+    elif "(" in first_characters or "--index" in command.given:
+        hint = 'write several parts as a tuple, with each text in quotes: ("web", 7)'
     elif command.arguments > len(wanted):
         hint += "; put text with spaces in quotes"
     count = f"{'' if required else 'at most '}{len(wanted)} argument{'s' * (len(wanted) > 1)}"

@@ -59,7 +59,7 @@ class Results:
         elif self._piped:
             text = value_for_program(payload["value"]).decode("utf-8", "surrogateescape")
         elif self._sink.terminal and (types is None or types.schema.value.form == "json"):
-            value = payload["value"]
+            value = payload["value"] if types is None else types.value_text(payload["value"]).encode()
             text = on_screen(laid_out(value) if len(value) <= READABLE_JSON_BYTES_MAX else value, lines=True)
         else:
             text = format_literal(payload["value"]) if types is None else types.value_text(payload["value"])

@@ -32,14 +32,16 @@ def address(tmp_path):
 
 def test_the_recorded_session(tmp_path, address):
     search, correction, arrival, trouble = blocks = record_shop(tmp_path, address)
-    assert "error:" not in "\n".join(blocks), blocks
+    assert re.findall("error: .*", "\n".join(blocks)) == ["error: the field 'cents' must be int, and not '4.50'"], (
+        blocks
+    )
     assert list(map(typed, blocks)) == list(map(typed, BLOCK.findall(PAGE.read_text("utf-8"))[4:]))
-    assert "other families have data" in search and re.search(r"orders +301 ", search)
-    assert "deleted 1 key" in correction and "committed 3 writes" in correction
+    assert re.search(r"orders +301 .* declared", search) and re.search(r"customer +ready +301 ", search)
+    assert "\n301\n" in correction and "orders: the records and indexes agree" in correction
     with nokv.connect(address) as db:
         [(number, order)] = Shop(db).orders_of("ada").items()
         assert order == Order(customer="ada", item="tea", cents=450) and not Shop(db).orders_of("adda")
-    assert f'put ("ada", UUID("{number}"))' in arrival and f'del ("adda", UUID("{number}"))' in arrival
+    assert f'put {number} {{"customer":"ada"' in arrival
     assert re.search(r'(?m)^read .* report.py.* takings: \("tea", \d+\)', trouble), trouble
     assert re.search(r"(?m)^media .*\n  photo: +~100 +~20.0 MB", trouble), trouble
     assert re.search(r"(?m)^snapshot .* report.py", trouble), trouble
@@ -59,6 +61,10 @@ async def _dashboard_shows(address, bound):
 def test_regions_and_sizes_honour_families(address, monkeypatch):
     at = ("--db", address)
     index = (*at, "--family", "by_customer")
+    with nokv.connect(address) as db:
+        db.family("by_customer", create=True).typed(key=(str, int), value=bytes).put_many(
+            dict.fromkeys([("ada", 1), ("grace", 2)], b"")
+        )
     assert '[by_customer: ("grace",), -)' in ok("region", "split", "--key", '("grace",)', *index)
     assert '[media: "", -)' in ok("region", "split", *at, "--family", "media")
     listed = ok("regions", *index)

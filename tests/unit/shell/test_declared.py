@@ -61,8 +61,10 @@ def test_values_are_printed_by_their_types_and_stay_text(prompt):  # noqa: F811
     assert Path("out").read_text() == "450\n"
     assert '("tea", 1)' in prompt("scan tea --family counts")
     prompt("use issues")
-    printed = [prompt(line) for line in ('patch 1 title="\\x1b[2J\\xc2\\x9b"', "get 1", "scan", "scan --index board")]
-    assert not any("\x1b[2J" in text or "\x9b" in text for text in printed)
+    lines = 'patch 1 title="\\x1b[2J\\xc2\\x9b"', "get 1", "scan", "scan --index board"
+    printed = {line: prompt(line) for line in lines}
+    assert all("\\u001b[2J\\u009b" in text for text in printed.values())
+    assert not any("\x1b[2J" in text or "\x9b" in text or 'b"{' in text for text in printed.values())
 
 
 def test_changes_need_the_write_mode_and_the_hidden_family_cannot_be_used():

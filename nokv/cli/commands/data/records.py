@@ -160,5 +160,7 @@ def patch(key: str, changes: tuple[str, ...], target: Target, dry_run: bool, tim
             record, _ = change(wanted, selection.data.get(wanted))
         else:
             record = selection.data._modify(wanted, change)
-    payload = {**key_fields()(wanted), "value": record, "dry_run": dry_run}
-    emit("patch", payload, output, lambda _: "would store " * dry_run + value_text(record))
+    if output == "table":  # `emit` would wrap the line, even inside a string.
+        click.echo("would store " * dry_run + value_text(record))
+    else:
+        emit("patch", {**key_fields()(wanted), "value": record, "dry_run": dry_run}, output, str)
