@@ -231,7 +231,8 @@ class Selection:
         index = types.index(name)
         words = {bound: key_word(text, self.family, bound) for bound, text in _given_bounds(**where).items()}
         bounds = {bound: types.index_bound(index, word.plain) for bound, word in words.items()}
-        query, encoded = index.query(*map(bounds.get, ("start", "end", "prefix", "after")), reverse, limit, rows)
+        start, end, prefix = map(bounds.get, ("start", "end", "prefix"))
+        query, encoded = index.query(start, end, prefix, None, reverse, limit, rows)
         if (check := index.zone_check(self._committed, encoded, {})) is not None:
             check.run()
         return self.data._scan_index(query)

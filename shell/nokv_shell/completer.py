@@ -7,6 +7,7 @@ one such as `("ada", 450)` or `int(450)`.
 import os
 from collections.abc import Callable, Iterable
 from itertools import islice
+from typing import Any
 
 import click
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
@@ -174,7 +175,8 @@ class ShellCompleter(Completer):
         # What is left is a region. Its bounds are shown with the names of the families that they belong to.
         regions = view["regions"]
         has_families = view["healthy"] and any(in_area(region["start_key"]) for region in regions)
-        families = self._session.target.data()._stored_families() if has_families else {}
+        client: Any = self._session.target.data()
+        families = client._stored_families() if has_families else {}
         names = {number: family for family, number in families.items()}
 
         def bound(key: bytes) -> str:

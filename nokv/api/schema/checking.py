@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -169,7 +170,7 @@ class _Comparison:
 
         await self._scan(self._records, b"", derive)
         for plan in self._plans:
-            await self._scan(self._hidden, plan.prefix, lambda *row, plan=plan: stored(plan, *row))
+            await self._scan(self._hidden, plan.prefix, partial(stored, plan))
 
     async def _scan(self, family: Any, prefix: bytes, visit: Callable[[bytes, bytes, Expiry], object]) -> None:
         cursor = await resolved(family.iterator(prefix=prefix))

@@ -2,6 +2,7 @@
 
 import dataclasses
 import shlex
+from functools import partial
 from typing import Any
 
 import click
@@ -55,14 +56,15 @@ def check(target: Target, indexes: bool, timeout_s: float, output: str) -> None:
 def _check_files(workdir: str) -> Row:
     with ProgressLine() as line:
         try:
-            report = nokv.check(workdir, indexes=False, progress=lambda *bytes_: line.update("checking", *bytes_))
+            report = nokv.check(workdir, indexes=False, progress=partial(line.update, "checking"))
         except Locked as error:
             raise Locked(str(error), hint="stop that program, or check only the records with --indexes") from None
     return dataclasses.asdict(report)
 
 
 def _check_records(target: Target, timeout_s: float) -> Row:
-    checked, unfinished, faults = [], [], []
+    checked, unfinished = [], []
+    faults: list[Row] = []
     whole = Target(target.workdir, target.coordinators)
     with open_data(whole, write=False, timeout_s=timeout_s) as store, ProgressLine() as line:
         for name in declared_families(store) if target.family is None else [target.family]:
@@ -70,9 +72,9 @@ def _check_records(target: Target, timeout_s: float) -> Row:
             if not types.declaration.can_be_checked:
                 unfinished.append(name)
                 continue
-            label = f"checking {name}"
-            line.update(label, unit="rows")
-            found = finish(check_indexes(store, name, lambda done, label=label: line.update(label, done, unit="rows")))
+            progress = partial(line.update, f"checking {name}", unit="rows")
+            progress(0)
+            found = finish(check_indexes(store, name, progress))
             checked.append(name)
             faults += map(_fault_row, found)
     return {"families": checked, "unfinished": unfinished, "faults": faults}
