@@ -177,7 +177,8 @@ class _Comparison:
         try:
             moved = cursor.seek_first()
             while moved is True or await resolved(moved):
-                visit(*cursor.item, cursor.expires_at_ms)
+                key, value = cursor.item
+                visit(key, value, cursor.expires_at_ms)
                 self._rows_read += 1
                 if self._progress is not None and self._rows_read % PROGRESS_ROWS == 0:
                     self._progress(self._rows_read)

@@ -66,7 +66,7 @@ def test_regions_and_sizes_honour_families(address, monkeypatch):
             dict.fromkeys([("ada", 1), ("grace", 2)], b"")
         )
     assert '[by_customer: ("grace",), -)' in ok("region", "split", "--key", '("grace",)', *index)
-    assert '[media: "", -)' in ok("region", "split", *at, "--family", "media")
+    assert '[media: "", by_customer: ("grace",))' in ok("region", "split", *at, "--family", "media")
     listed = ok("regions", *index)
     assert listed.count("running") == 2 and listed.count('by_customer: ("grace",)') == 2
     asyncio.run(_dashboard_shows(address, 'by_customer: ("grace",)'))
