@@ -35,9 +35,13 @@ QUICK_ATTEMPTS, QUICK_S = 7, 0.001
 """Quicker attempts cost less than a claim, so they go on until this many have been lost, and have taken this long."""
 REMOTE_QUICK_ATTEMPTS = 14
 """The same for a cluster, where a claim costs several requests, and more for every write that it holds up."""
-CROWDED_S, CROWDED_PAUSE_S_MAX = 10.0, 1.0
-"""While the queue is crowded, a call gets priority only after CROWDED_S, or when half of its attempts are gone. Its
-pauses keep growing meanwhile."""
+SHORT_S, GIVE_WAY_S, GIVE_WAY_PAUSE_S_MAX = 0.1, 10.0, 1.0
+"""A call whose function takes less than SHORT_S *gives way* when it loses behind a claim of its keys: it pauses for
+longer, and asks for no priority until it has lost FREE_ATTEMPTS more without meeting one. It gives way no more after
+GIVE_WAY_S, when its losses have taken SLOW_S, or when half of its attempts are gone.
+
+Claims that follow each other without a gap defeat every attempt that has none. If all losers queued, all later calls
+would therefore need priority too, for as long as the load lasts."""
 LONG_S = 10.0
 """An attempt that takes this long is lost only once without priority."""
 HOLD_S, HOLD_S_MAX = 2.0, 3600.0
@@ -64,7 +68,7 @@ class Losses:
     """The lost attempts of one call of `run`. All ranges are of stored keys, and all times of one monotonic clock.
 
     `family_of(key)` returns the range of a key's family. An `attempts_max` of None means that it never gives up.
-    `count` attempts have been lost already. `is_crowded()` says whether a further claim would slow all others down."""
+    `count` attempts have been lost already."""
 
     def __init__(
         self,
@@ -75,10 +79,10 @@ class Losses:
         count: int = 0,
         has_priority: bool = True,
         quick_attempts: int = QUICK_ATTEMPTS,
-        is_crowded: Callable[[], bool] = lambda: False,
     ) -> None:
         self.count = count
         self.wants_priority = False
+        self.gives_way = False
         self.claim: list[Range] = []
         """The keys that the next attempt claims if it `wants_priority`."""
         self._attempts_max = attempts_max
@@ -88,11 +92,10 @@ class Losses:
         self._used: list[Range] = []  # the ranges that the attempts without priority have used
         self._longest_s = 0.0
         self._quick_attempts = quick_attempts
-        self._is_crowded = is_crowded
-        self._pause_s_max = PAUSE_S_MAX
         self._wasted_s = 0.0  # the time of all attempts, without the pauses between them
         self._function_s = math.inf  # the shortest time of a function that has run to its end
         self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
+        self._gives_way_until = 0  # a number of losses
         self._lapses = 0
         self._refusals = 0  # the latest attempts in a row whose snapshot a region has refused
         self._has_warned = False
@@ -107,7 +110,8 @@ class Losses:
         """The longest pause before an attempt without priority, for a call that cannot take turns with its rivals.
 
         Calls of several processes that all tried again at once would lose so quickly that each would need priority."""
-        return 0.0 if self.count < 2 else min(PAUSE_S * 3.0 ** min(self.count - 2, 10), self._pause_s_max)
+        pause_s_max = GIVE_WAY_PAUSE_S_MAX if self.gives_way else PAUSE_S_MAX
+        return 0.0 if self.count < 2 else min(PAUSE_S * 3.0 ** min(self.count - 2, 10), pause_s_max)
 
     @property
     def refused_s(self) -> float:
@@ -117,11 +121,19 @@ class Losses:
         return min(REFUSED_S * 2.0 ** min(self._refusals - 2, 10), REFUSED_S_MAX)
 
     def add(
-        self, error: Conflict, used: list[Range], attempt_s: float, now_s: float, function_s: float | None = None
+        self,
+        error: Conflict,
+        used: list[Range],
+        attempt_s: float,
+        now_s: float,
+        function_s: float | None = None,
+        *,
+        is_behind_claim: bool = False,
     ) -> None:
         """Count an attempt that has `used` these keys, and plan the next one. Raise `error` if there is none.
 
-        `function_s` is the part of the attempt before its commit, or infinite if the function was cut short."""
+        `function_s` is the part of the attempt before its commit, or infinite if the function was cut short. The
+        attempt `is_behind_claim` if a call with which this one cannot take turns has claimed one of its keys."""
         self.count += 1
         age_s = now_s - self._began_s
         self._lapses += self.wants_priority and attempt_s > self.hold_s
@@ -143,7 +155,10 @@ class Losses:
             self._extend_claim(used)
         elif self._has_priority:
             self._used += used
-            if self._is_due() and not self._gives_way_to_crowd(age_s):
+            if is_behind_claim:
+                self._gives_way_until = self.count + FREE_ATTEMPTS
+            self.gives_way = self.count < self._gives_way_until and self._can_give_way(age_s)
+            if self._is_due() and not self.gives_way:
                 self.wants_priority = True
                 self.claim, self._used = merged(self._used), []
 
@@ -161,12 +176,10 @@ class Losses:
             return True
         return WASTED_S <= self.count * self._function_s < math.inf
 
-    def _gives_way_to_crowd(self, age_s: float) -> bool:
-        """Return True if the call must put its claim off. It then pauses for longer."""
-        if age_s >= CROWDED_S or self._has_few_attempts_left or not self._is_crowded():
-            return False
-        self._pause_s_max = CROWDED_PAUSE_S_MAX
-        return True
+    def _can_give_way(self, age_s: float) -> bool:
+        """Return True if further attempts cost the call less than its claim would cost the others."""
+        is_cheap = self._function_s < SHORT_S and self._wasted_s < SLOW_S
+        return is_cheap and age_s < GIVE_WAY_S and not self._has_few_attempts_left
 
     def _is_hopeless(self, age_s: float) -> bool:
         if self._attempts_max is None:

@@ -187,6 +187,8 @@ class Backend(ABC):
 
     tls: Tls | None = None
     pacing: Pacing | None = None
+    last_held: tuple[float, Sequence[Range]] = (0.0, ())
+    """The time at which a write has last had to wait for claims, and the set of its raw keys."""
     declarations: KnownDeclarations | None = None
     """None until the client first declares a family, or is refused by a declared one."""
 

@@ -18,6 +18,7 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
+from nokv.api.ranges import merged
 from nokv.api.types import Timeout, timedelta
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Restarts, Scan
@@ -279,7 +280,9 @@ class ClusterBackend(Backend):
             return None
         from nokv.client.txn.claims import ranges_of, wait_for_claims
 
-        return await wait_for_claims(self.sender, ranges_of(writes, cleared), deadline, error)
+        keys = merged(ranges_of(writes, cleared))
+        self.last_held = self.deadlines.now(), keys
+        return await wait_for_claims(self.sender, keys, deadline, error)
 
     def renews_timeout(self, writes: Sequence[Write], conflicts: int) -> bool:
         """Each wave has the whole timeout, so the first deadline may have passed long before the conflict."""

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any, cast
 
 from nokv._ext.base.budget import refuse_inline
@@ -25,8 +24,7 @@ class Attempts:
         self._db = db
         self._claims: Claims = db._claims
         self._attempt_began_s = began_ns / 1e9
-        is_crowded = partial(self._claims.is_crowded, db)
-        self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost, is_crowded=is_crowded)
+        self._losses = Losses(attempts_max, self._attempt_began_s, _family_of, count=lost)
         self._turn = Turn(self._claims.turns)
         self._contended: list[bytes] = []  # the keys for which the next attempt takes its turn
         self._claim: Ticket | None = None  # None until the call asks for priority
@@ -56,8 +54,9 @@ class Attempts:
 
     def note_loss(self, transaction: Transaction, error: Conflict) -> None:
         """Count an attempt whose commit has raised `error`. Raise if the call must stop."""
-        now_s = time.monotonic()
-        self._losses.add(error, transaction._lost_reads, now_s - self._attempt_began_s, now_s)
+        now_s, reads = time.monotonic(), transaction._lost_reads
+        is_behind_claim = self._claims.is_claimed_elsewhere(self._db, reads)
+        self._losses.add(error, reads, now_s - self._attempt_began_s, now_s, is_behind_claim=is_behind_claim)
         # The calls in the queue may be waiting for the priority of a function around this call.
         self._contended = [] if current_rank(self._db) else contended_keys(transaction)
 

@@ -18,6 +18,7 @@ from nokv._ext.base.budget import refuse_inline
 from nokv._ext.base.scopes import Held, announce_claims, current_rank, written_ranges
 from nokv.api.fair_queue import NO_RANK, Ticket
 from nokv.api.ranges import merged
+from nokv.api.types import Range
 from nokv.env.waiting import WaitingQueue
 
 
@@ -35,8 +36,8 @@ class Claims(WaitingQueue):
     def is_empty(self) -> bool:
         return not self.queue.claims.tickets
 
-    def is_crowded(self, db: Any) -> bool:
-        """Return True if a further claim would slow all others down. This never waits."""
+    def is_claimed_elsewhere(self, db: Any, ranges: list[Range]) -> bool:
+        """Return True if another process has claimed a key of these ranges. This never waits."""
         return False
 
     def admit(self, db: Any, batch: WriteBatch, arrival: int) -> int:

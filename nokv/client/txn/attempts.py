@@ -17,6 +17,7 @@ from typing import Any
 from nokv._ext.base.scopes import Scope, current_rank
 from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.losses import REMOTE_QUICK_ATTEMPTS, Losses, check_attempts
+from nokv.api.ranges import first_overlap
 from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.backend import Backend, Claim
 from nokv.client.keyspaces import stored_ranges
@@ -184,7 +185,11 @@ class Attempts:
             read = [(key, key + b"\0") for key in reads.values]
             read += stored_ranges(backend, [scan.bounds for scan in reads.ranges if not scan.is_empty])
         now_s = last.clock()
-        self._losses.add(error, read + written, now_s - last.created_s, now_s, self._function_s)
+        held_s, held_keys = backend.last_held
+        was_held = held_s >= last.created_s and first_overlap(held_keys, written) is not None
+        self._losses.add(
+            error, read + written, now_s - last.created_s, now_s, self._function_s, is_behind_claim=was_held
+        )
         return self._losses
 
     async def _take_priority(self, losses: Losses) -> None:
@@ -204,8 +209,12 @@ class Attempts:
         return [] if last is None or last.lost_on is None or current_rank(self._backend) else [last.lost_on]
 
     def _pause_s(self) -> float:
-        self._backoff = self._backoff or Backoff(self._backend.deadlines.randrange, base_ms=2, cap_ms=200)
-        return self._backoff.next_s()
+        randrange, losses = self._backend.deadlines.randrange, self._losses
+        self._backoff = self._backoff or Backoff(randrange, base_ms=2, cap_ms=200)
+        pause_s = self._backoff.next_s()
+        if losses is not None and losses.gives_way and not self._turn.is_awaited:
+            return max(pause_s, losses.pause_s * (1 - randrange(64) / 128))
+        return pause_s
 
 
 def _family_of(raw: bytes) -> Range:

@@ -104,11 +104,11 @@ def ranges_of(writes: Sequence[Write], cleared: Sequence[KeyRange]) -> list[Rang
 
 
 async def wait_for_claims(sender: Sender, keys: list[Range], deadline: float, cause: NoKVError) -> Scope | None:
-    """See `Backend.wait_for_claims`."""
+    """See `Backend.wait_for_claims`. `keys` is a set in the sense of api/ranges.py."""
     deadlines = sender.deadlines
     await deadlines.on_loop()
     rank = 1 + deadlines.randrange(PASSING_RANKS - 1)
-    write = ClaimMessage(rank, PASS_MS, coarsened(merged(keys), _fits), ClaimKind.WRITE)
+    write = ClaimMessage(rank, PASS_MS, coarsened(keys, _fits), ClaimKind.WRITE)
     left_s = deadline - deadlines.now()
     try:
         async with asyncio.timeout(left_s - min(left_s / 4, RETRY_S_MIN)):  # The write itself needs some time too.

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.shared.controlpage import ControlPage
 from nokv.api.fair_queue import Ticket
-from nokv.api.ranges import coarsened
+from nokv.api.ranges import coarsened, first_overlap, merged
 from nokv.api.types import Range
 from nokv.engine.claims import Claims
 from nokv.engine.shared.folder import PAGE_BYTES, Word
@@ -32,9 +32,6 @@ TABLE_AT = 512
 TABLE_BYTES = PAGE_BYTES - TABLE_AT
 CLAIM_BYTES_MAX = 1024
 """Maximum size of the ranges of one claim. A claim that does not fit beside the others gets less, or is left out."""
-CROWD = 2
-"""The page is crowded while this many other processes have claims. Each member reads all claims after each change,
-under the page's lock, so the work grows with the square of the processes that wait."""
 KEEP_S = 0.1
 RENEW_S = 0.5
 """A claim that waits is published again after this long, so that it expires only if its process is stopped."""
@@ -72,13 +69,14 @@ class SharedClaims(Claims):
         self._published_s = 0.0
         self._has_keeper = False
 
-    def is_crowded(self, db: Any) -> bool:
+    def is_claimed_elsewhere(self, db: Any, ranges: list[Range]) -> bool:
         page = db._page
         if page is None or not page[Word.CLAIMS]:
             return False
         now_ns = time.monotonic_ns()
         claims = decode_claims(bytes(page.map[TABLE_AT:]))  # Without the lock, a table may be torn and so look empty.
-        return len({claim.owner for claim in claims if claim.owner != page.slot and now_ns < claim.until_ns}) >= CROWD
+        others = [claim for claim in claims if claim.owner != page.slot and now_ns < claim.until_ns]
+        return first_overlap(merged(keys for claim in others for keys in claim.keys), ranges) is not None
 
     def enter(self, db: Any, write: Ticket) -> None:
         self.join(write)

@@ -100,17 +100,27 @@ def test_a_call_gives_up_when_its_attempts_keep_outlasting_their_claims():
     assert "must not wait" in raised.value.hint
 
 
-@pytest.mark.parametrize(("attempts_max", "crowded_s", "losses_needed"), [(1000, 5, 5), (1000, 99, 10), (8, 99, 4)])
-def test_a_crowd_puts_priority_off_for_a_limited_time(attempts_max, crowded_s, losses_needed):
-    losses = Losses(attempts_max, 0.0, one, is_crowded=lambda: losses.count < crowded_s)
-    for now_s in range(1, losses_needed + 1):
-        assert not losses.wants_priority
-        lose(losses, now_s, b"k")
-    assert losses.wants_priority and losses.claim == [one(b"k")]
+@pytest.mark.parametrize(
+    ("attempts_max", "function_s", "attempt_s", "step_s", "met", "losses_needed"),
+    [
+        pytest.param(1000, 0.04, 0.04, 0.1, 0, 3, id="no claim"),
+        pytest.param(1000, 0.04, 0.04, 0.1, 5, 8, id="the claims end"),
+        pytest.param(1000, 0.04, 0.04, 0.5, 99, 20, id="ten seconds have passed"),
+        pytest.param(1000, 0.04, 0.5, 0.5, 99, 4, id="the claims are long"),
+        pytest.param(1000, 0.2, 0.2, 0.2, 99, 3, id="the function is long"),
+        pytest.param(10, 0.04, 0.04, 0.1, 99, 5, id="half of the attempts are gone"),
+    ],
+)
+def test_only_a_short_call_gives_way_and_not_for_long(attempts_max, function_s, attempt_s, step_s, met, losses_needed):
+    losses = new(attempts_max)
+    while not losses.wants_priority:
+        now_s, is_behind = (losses.count + 1) * step_s, losses.count < met
+        losses.add(Conflict("lost"), [one(b"ak")], attempt_s, now_s, function_s, is_behind_claim=is_behind)
+    assert (losses.count, losses.claim, losses.gives_way) == (losses_needed, [one(b"ak")], False)
 
 
-def test_pauses_keep_growing_beside_a_crowd():
-    losses = Losses(1000, 0.0, one, is_crowded=lambda: True)
+def test_pauses_keep_growing_while_a_call_gives_way():
+    losses = new()
     for _ in range(9):
-        lose(losses, 1.0, b"k")
+        losses.add(Conflict("lost"), [one(b"ak")], 0.001, 1.0, is_behind_claim=True)
     assert losses.pause_s == 1.0

@@ -163,6 +163,26 @@ def test_a_refusal_does_not_let_the_next_write_pass_later_claims_if_its_client_h
     play(script)
 
 
+def test_short_calls_of_many_clients_do_not_all_need_priority_once_one_has_had_it():
+    async def script(stage):
+        async def add(txn):
+            ranks.append(current_rank(txn.backend))
+            value = await txn.get(A)
+            await asyncio.sleep(0.03)
+            txn.put(A, b"%d" % (int(value or 0) + 1))
+
+        async def make_calls(db):
+            for _ in range(5):
+                await db.run(add)
+
+        ranks, clients = [], [await stage.client() for _ in range(8)]
+        await asyncio.gather(*map(make_calls, clients))
+        assert await clients[0].get(A) == b"40"
+        assert 0 < sum(map(bool, ranks)) <= 20
+
+    play(script)
+
+
 @pytest.mark.parametrize(("reverse", "keeps_first"), [(False, False), (True, False), (False, True)])
 def test_taking_the_first_rows_fetches_each_only_a_few_times(reverse, keeps_first):
     async def script(stage):

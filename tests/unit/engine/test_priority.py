@@ -342,14 +342,27 @@ def test_another_member_is_woken_when_a_claim_ends(memory_path, monkeypatch, wai
         with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result(8)
 
 
-def test_the_claims_of_several_other_members_are_a_crowd(memory_path):
-    with contextlib.ExitStack() as stack:
-        db, *others = [stack.enter_context(nokv.open(memory_path, shared=True)) for _ in range(shared_claims.CROWD + 1)]
-        claims = [Ticket(rank, [(b"\0k", b"\0k\0")], 300) for rank in range(2, 2 + len(others))]
-        db._claims.take(db, Ticket(1, [(b"\0a", b"\0a\0")], 300))
-        for number, other in enumerate(others):
-            assert not db._attempts(None, 0)._losses._is_crowded()
-            other._claims.take(other, claims[number])
-        assert db._attempts(None, 0)._losses._is_crowded()
-        others[0]._claims.release(others[0], claims[0])
-        assert not db._attempts(None, 0)._losses._is_crowded()
+@pytest.mark.parametrize(("claimed", "gives_way"), [(b"\0k", True), (b"\0other", False)])
+def test_a_call_gives_way_only_to_claims_of_its_own_keys(memory_path, monkeypatch, claimed, gives_way):
+    def function(txn):
+        txn.get(b"k")
+        txn.put(b"result", b"")
+        ranks.append(current_rank(db))
+        for other, claim in claims:
+            other._claims.release(other, claim)
+        if len(ranks) == 1 + losses.FREE_ATTEMPTS:
+            return
+        as_another_writer(db.increment, b"k")
+        for other, claim in claims:
+            other._claims.take(other, claim)
+
+    monkeypatch.setattr(losses, "SHORT_S", 300)
+    monkeypatch.setattr(losses, "SLOW_S", 300)
+    ranks = []
+    opened = partial(nokv.open, memory_path, shared=True, durability="process")
+    with opened() as db, opened() as first, opened() as second:
+        claims = [
+            (other, Ticket(rank, [(claimed, claimed + b"\0")], 300)) for rank, other in enumerate((first, second), 1)
+        ]
+        db.run(function)
+    assert [bool(rank) for rank in ranks] == [False] * losses.FREE_ATTEMPTS + [not gives_way]
