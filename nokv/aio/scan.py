@@ -94,6 +94,9 @@ class AsyncScan[T](ChunkedScan, PagedScan[T]):
                 await self._host.pause()
         return self._take(min(count, self._buffered))
 
+    def _has_ended(self) -> bool:
+        return self._ended and not self._buffered
+
     async def _next_page(self) -> list[T]:
         while not self._buffered and not self._ended:
             if not self._take_inline():

@@ -86,7 +86,7 @@ def copied_pairs(pairs: Any) -> Any:
 def successor(prefix: bytes) -> bytes | None:
     """Return the smallest key that is greater than every key with this prefix, or None if there is none."""
     head = prefix.rstrip(b"\xff")
-    return head[:-1] + bytes((head[-1] + 1,)) if head else None
+    return head[:-1] + (head[-1] + 1).to_bytes() if head else None
 
 
 def scan_range(
@@ -103,12 +103,12 @@ def scan_range(
         raise UsageError("a scan of neither keys nor values", hint="leave one of keys=, values= true")
     if limit is not None and index(limit) < 0:
         raise UsageError(f"limit {limit} is negative", hint="None: no limit")
-    first, last = _bounds(start, end)
+    first, last = (b"", None) if start is None and end is None else _bounds(start, end)
     if last is not None and first > last:
         raise UsageError("the scan's start is after its end", hint="reverse=True keeps start <= end")
     if prefix is not None:
-        prefix = as_bytes(prefix, "prefix")
-        first, after = max(first, prefix), successor(prefix)
+        prefix = prefix if type(prefix) is bytes else as_bytes(prefix, "prefix")
+        first, after = first if first > prefix else prefix, successor(prefix)
         if after is not None and (last is None or after < last):
             last = after
     return first, last

@@ -12,10 +12,24 @@ if TYPE_CHECKING:
     from nokv.api.zones import ZoneCheck
 
 
+class BlockingTwin:
+    """The base class of an asyncio handle that works by calling a blocking one, as those of a directory do."""
+
+    async def _read_blocking[T](self, read: Callable[[Any, Callable[[], bool]], T]) -> T:
+        """Return `read(blocking handle, is_cancelled)`, without blocking the event loop.
+
+        The function may be given up and called again on a thread. It should end early once it is cancelled."""
+        raise NotImplementedError
+
+
 class PagedScan[T]:
     """The base class of a scan that `await` turns into a list."""
 
     __slots__ = ()
+
+    def _has_ended(self) -> bool:
+        """Return True if it is known that no item is left."""
+        return False
 
     async def _next_page(self) -> list[T]:
         """Return some of the next items, in a list that belongs to the caller. It is empty only at the end."""
@@ -27,7 +41,7 @@ class PagedScan[T]:
 
     async def _rest(self) -> list[T]:
         items = await self._next_page()
-        while items and (page := await self._next_page()):
+        while items and not self._has_ended() and (page := await self._next_page()):
             items += page
         return items
 
@@ -70,6 +84,9 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
             await self._pass_check(self._check)
         self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
         return await with_notes(lambda: self._take(max(count, 0)))
+
+    def _has_ended(self) -> bool:
+        return not self._fetched and self._scan._has_ended()
 
     async def _next_page(self) -> list[T]:
         if self._check is not None:

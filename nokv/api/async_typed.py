@@ -21,9 +21,10 @@ from nokv.api.encodings import NotesNeeded, with_notes
 from nokv.api.index_views import AsyncIndexView
 from nokv.api.questions import AsyncQuestions
 from nokv.api.types import UNREAD, FamilyLike, Ttl
-from nokv.api.view import INT_BYTES, Leading, Range, View, updated_pairs
+from nokv.api.view import INT_BYTES, Leading, View, updated_pairs
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.rows import Range
     from nokv.api.options import (
         AddOptions,
         DeleteOptions,
@@ -105,7 +106,7 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
 
     async def _checked_range(self, start: object, end: object, prefix: object, options: Mapping[str, Any]) -> Range:
         """Encode a range. Raise UsageError if it would compare datetimes with and without a time zone."""
-        wanted = self._range(start, end, prefix)
+        wanted = self._codec.range(start, end, prefix)
         if (check := self._zone_check(self.raw, wanted, options)) is not None:
             await check.run_async()
         return wanted
@@ -114,14 +115,12 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
         self, start: object, end: object, prefix: object, after: K | None, fields: Names | None, options: dict[str, Any]
     ) -> DecodedScan[Any]:
         decode = self._item_decoder(fields, options)
-        return self._scan_of(self._range(start, end, prefix, after), decode, options)
+        return self._scan_of(self._codec.range(start, end, prefix, after), decode, options)
 
     def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
-        return self._scan_of(self._range(start, end, prefix), None, {**options, "values": records})
+        return self._scan_of(self._codec.range(start, end, prefix), None, {**options, "values": records})
 
-    def _scan_of(
-        self, wanted: Range, decode: Callable[[Any], Any] | None, options: Mapping[str, Any]
-    ) -> DecodedScan[Any]:
+    def _scan_of(self, wanted: Range, decode: Callable[[Any], Any] | None, options: dict[str, Any]) -> DecodedScan[Any]:
         if self._zones is None:
             return DecodedScan(wanted.scan(self.raw, options), decode)
         check, scan = self.raw._checked_scan(
@@ -386,7 +385,7 @@ class TransactionTyped[K, V](_AsyncView[K, V]):
         **options: Unpack[WriteOptions],
     ) -> Done:
         """Delete the keys that are in the range at the commit, except those that are put after this call."""
-        wanted = self._range(start, end, prefix)
+        wanted = self._codec.range(start, end, prefix)
         result: Done = DONE
         if self._zones is not None:  # first, because the deletion hides the keys
             result = self._reader._check_zones(lambda reader: self._zone_check(reader, wanted, options), self._whole())

@@ -156,11 +156,15 @@ class TransactionMethods:
     __iter__ = keys
 
 
-def count_rows(scan: Any) -> int:
+def never() -> bool:
+    return False
+
+
+def count_rows(scan: Any, is_cancelled: Callable[[], bool] = never) -> int:
     """Return the number of rows in a scan, which this consumes. A directory's scan can skip them without a copy."""
     skip = getattr(scan, "_skip", None) or (lambda count: len(scan.fetch(count)))
     total = 0
-    while passed := skip(COUNTED_AT_ONCE):
+    while not is_cancelled() and (passed := skip(COUNTED_AT_ONCE)):
         total += passed
     return total
 

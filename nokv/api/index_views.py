@@ -7,18 +7,20 @@ transaction, whose own writes it then shows, or into a snapshot.
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from nokv._ext.typed.scans import WrappedScan
-from nokv.api.async_scans import DecodedScan
+from nokv.api.async_scans import BlockingTwin, DecodedScan
 from nokv.api.derived import count_async_rows, count_rows
 from nokv.api.questions import AsyncQuestions, Questions
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
     from nokv.api.options import ScanOptions
-    from nokv.api.schema.indexes import IndexCodec
+    from nokv.api.questions import RowSource
+    from nokv.api.schema.indexes import Asked, IndexCodec
     from nokv.api.schema.reading import FieldReads, Names
     from nokv.api.view import View
 
@@ -28,6 +30,7 @@ class _IndexView[K, V]:
 
     def __init__(self, view: View[K, V], index: IndexCodec) -> None:
         view._check_can_read("an index")
+        self._raw = view.raw
         self._view = view
         self._index = index
 
@@ -53,13 +56,24 @@ class _IndexView[K, V]:
             return self._index.reads.decoder(fields, keys=keys)
         return codec.pair_of if keys else codec.value_of_pair
 
-    def _found(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the arguments of `find` as a prefix."""
+    def _row_source(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> RowSource:
+        asked = self._index.query(start, end, prefix, None, False, None, "whole" if records else "entries")
+        return partial(self._blocking_scan, asked, options)
+
+    def _blocking_scan(self, asked: Asked, options: Mapping[str, Any], handle: Any) -> Any:
+        """Check a query against a blocking handle, and begin its scan there."""
+        query, timed_bounds = asked
+        if timed_bounds is not None and (check := self._index.zone_check(handle, timed_bounds, options)) is not None:
+            check.run()
+        return handle._scan_index(query, **options) if options else handle._scan_index(query)
+
+    def _first_with(self, values: tuple[Any, ...]) -> Asked:
+        """Return the query for the arguments of `find`."""
         if len(values) != len(self._index.definition.fields):
             raise UsageError(
                 f"find takes a value for each field of the index: {', '.join(self._index.definition.fields)}"
             )
-        return values
+        return self._index.query(None, None, values, None, False, 1, "pairs")
 
     def __repr__(self) -> str:
         return f"<index {self.name!r} of {self._view!r}>"
@@ -67,18 +81,6 @@ class _IndexView[K, V]:
 
 class IndexView[K, V](_IndexView[K, V], Questions):
     """The records of a family in the order of an index. Entries and records come from one snapshot."""
-
-    def _rows(
-        self, bounds: tuple[Any, Any, Any, Any], reverse: bool, limit: int | None, rows: str, options: Mapping[str, Any]
-    ) -> Any:
-        handle = self._view.raw
-        query, encoded = self._index.query(*bounds, reverse, limit, rows)
-        if (check := self._index.zone_check(handle, encoded, options)) is not None:
-            check.run()
-        return handle._scan_index(query, **options)
-
-    def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
-        return self._rows((start, end, prefix, None), False, None, "whole" if records else "entries", options)
 
     @overload
     def scan(
@@ -175,17 +177,19 @@ class IndexView[K, V](_IndexView[K, V], Questions):
         keys, and reads no record. `keys=False` yields only records, and `fields` one field or a tuple in their
         place."""
         decode = self._decoder(fields, keys, values)
-        found = self._rows((start, end, prefix, after), reverse, limit, "pairs" if values else "keys", options)
+        asked = self._index.query(start, end, prefix, after, reverse, limit, "pairs" if values else "keys")
+        found = self._blocking_scan(asked, options, self._raw)
         return WrappedScan(iter(found), found, decode)
 
     def count(self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
-        return count_rows(self._stored_rows(start, end, prefix, False, options))
+        asked = self._index.query(start, end, prefix, None, False, None, "entries")
+        return count_rows(self._blocking_scan(asked, options, self._raw))
 
     def find(self, *values: Any, **options: Unpack[ScanOptions]) -> tuple[K, V] | None:
         """Return the key and the record that has these values in the indexed fields, or None. Of several, it is the
         first."""
-        for pair in self._rows((None, None, self._found(values), None), False, 1, "pairs", options):
+        for pair in self._blocking_scan(self._first_with(values), options, self._raw):
             return self._view._codec.pair_of(pair)
         return None
 
@@ -207,25 +211,21 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
     """The asyncio form of `IndexView`."""
 
     def _rows(
-        self,
-        bounds: tuple[Any, Any, Any, Any],
-        reverse: bool,
-        limit: int | None,
-        rows: str,
-        options: Mapping[str, Any],
-        decode: Callable[[Any], Any] | None = None,
+        self, asked: Asked, options: Mapping[str, Any], decode: Callable[[Any], Any] | None = None
     ) -> DecodedScan[Any]:
-        index = self._index
-        query, encoded = index.query(*bounds, reverse, limit, rows)
-        check, scan = self._view.raw._checked_scan(
-            lambda reader: (index.zone_check(reader, encoded, options), reader._scan_index(query, **options))
+        query, timed_bounds = asked
+        if timed_bounds is None:
+            return DecodedScan(self._raw._scan_index(query, **options), decode)
+        check, scan = self._raw._checked_scan(
+            lambda reader: (self._index.zone_check(reader, timed_bounds, options), reader._scan_index(query, **options))
         )
         return DecodedScan(scan, decode, check)
 
     def _stored_rows(
         self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]
     ) -> DecodedScan[Any]:
-        return self._rows((start, end, prefix, None), False, None, "whole" if records else "entries", options)
+        asked = self._index.query(start, end, prefix, None, False, None, "whole" if records else "entries")
+        return self._rows(asked, options)
 
     @overload
     def scan(
@@ -322,18 +322,22 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
         keys, and reads no record. `keys=False` yields only records, and `fields` one field or a tuple in their
         place."""
         decode = self._decoder(fields, keys, values)
-        return self._rows((start, end, prefix, after), reverse, limit, "pairs" if values else "keys", options, decode)
+        asked = self._index.query(start, end, prefix, after, reverse, limit, "pairs" if values else "keys")
+        return self._rows(asked, options, decode)
 
     async def count(
         self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]
     ) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
+        if isinstance(self._raw, BlockingTwin):
+            source = self._row_source(start, end, prefix, False, options)
+            return await self._raw._read_blocking(lambda handle, is_cancelled: count_rows(source(handle), is_cancelled))
         return await count_async_rows(self._stored_rows(start, end, prefix, False, options))
 
     async def find(self, *values: Any, **options: Unpack[ScanOptions]) -> tuple[K, V] | None:
         """Return the key and the record that has these values in the indexed fields, or None. Of several, it is the
         first."""
-        found = await self._rows((None, None, self._found(values), None), False, 1, "pairs", options)
+        found = await self._rows(self._first_with(values), options)
         return self._view._codec.pair_of(found[0]) if found else None
 
     def __aiter__(self) -> DecodedScan[K]:

@@ -6,16 +6,23 @@ and the reader. These modules load it only on first use.
 
 from __future__ import annotations  # noqa: TID251 - public signatures name types that are imported on demand
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack, overload
+
+from nokv.api.async_scans import BlockingTwin
+from nokv.api.derived import never
 
 if TYPE_CHECKING:
     from nokv._ext.typed.fields import Summary
     from nokv.api.async_scans import DecodedScan
     from nokv.api.options import ScanOptions
-    from nokv.api.schema.reading import FieldReads, Names
+    from nokv.api.schema.reading import FieldReads, Names, SummaryPlan
 
     type RecordBatchReader = Any
+
+type RowSource = Callable[[Any], Any]
+"""Begins a scan of rows for the compiled reader on a blocking handle."""
 
 
 def pages_of(scan: Any) -> Iterator[list[Any]]:
@@ -27,17 +34,38 @@ def pages_of(scan: Any) -> Iterator[list[Any]]:
             yield page
 
 
-class Questions:
-    """The blocking forms."""
+def summarized(plan: SummaryPlan, source: RowSource, handle: Any, is_cancelled: Callable[[], bool] = never) -> Any:
+    """Summarize the rows of a blocking handle. Other threads and Ctrl-C get their turn between two pages."""
+    summarizer, has_ended = plan.begin(), False
+    with source(handle) as scan:
+        next_page = getattr(scan, "_next_packed", None) or scan._next_chunk  # A directory needs no object for a row.
+        while not has_ended and not is_cancelled():
+            page, has_ended = next_page()
+            summarizer.add(page)
+    return plan.result(summarizer)
+
+
+class _Asked:
+    """What the view provides."""
 
     __slots__ = ()
+    _raw: Any
 
     def _field_reads(self) -> FieldReads:
         raise NotImplementedError
 
-    def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
-        """Begin a scan of rows for the compiled reader, which need not have the `records`."""
+    def _row_source(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> RowSource:
+        """Encode a range, whose rows need not have the `records`."""
         raise NotImplementedError
+
+
+class Questions(_Asked):
+    """The blocking forms."""
+
+    __slots__ = ()
+
+    def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
+        return self._row_source(start, end, prefix, records, options)(self._raw)
 
     @overload
     def summary(
@@ -77,10 +105,7 @@ class Questions:
         With `by`, which is one field or a tuple, return a dict with a summary for each group, in the order of the
         groups."""
         plan = self._field_reads().summary(field, by)
-        summarizer = plan.begin()
-        for page in pages_of(self._stored_rows(start, end, prefix, plan.reads_records, options)):
-            summarizer.add(page)
-        return plan.result(summarizer)
+        return summarized(plan, self._row_source(start, end, prefix, plan.reads_records, options), self._raw)
 
     def columns(
         self, *fields: str, start: Any = None, end: Any = None, prefix: Any = None, **options: Unpack[ScanOptions]
@@ -95,13 +120,10 @@ class Questions:
         return columns.reader(pages_of(self._stored_rows(start, end, prefix, True, options)))
 
 
-class AsyncQuestions:
+class AsyncQuestions(_Asked):
     """The forms for asyncio."""
 
     __slots__ = ()
-
-    def _field_reads(self) -> FieldReads:
-        raise NotImplementedError
 
     def _stored_rows(
         self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]
@@ -147,6 +169,9 @@ class AsyncQuestions:
         With `by`, which is one field or a tuple, return a dict with a summary for each group, in the order of the
         groups."""
         plan = self._field_reads().summary(field, by)
+        if isinstance(self._raw, BlockingTwin):
+            source = self._row_source(start, end, prefix, plan.reads_records, options)
+            return await self._raw._read_blocking(partial(summarized, plan, source))
         summarizer = plan.begin()
         scan = self._stored_rows(start, end, prefix, plan.reads_records, options)
         while page := await scan._next_page():

@@ -16,10 +16,11 @@ from nokv.api.index_views import IndexView
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
 from nokv.api.questions import Questions
 from nokv.api.types import UNREAD, Ttl
-from nokv.api.view import INT_BYTES, Leading, Range, View, updated_pairs
+from nokv.api.view import INT_BYTES, Leading, View, updated_pairs
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.rows import Range
     from nokv.api.changes import TypedWatcher
     from nokv.api.options import (
         AddOptions,
@@ -115,11 +116,9 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
 
         finish(self._whole_declaration("drop_index").drop_index(name))
 
-    def _checked_range(
-        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
-    ) -> Range:
+    def _checked_range(self, start: object, end: object, prefix: object, options: Mapping[str, Any]) -> Range:
         """Encode a range. Raise UsageError if it would compare datetimes with and without a time zone."""
-        wanted = self._range(start, end, prefix, after)
+        wanted = self._codec.range(start, end, prefix)
         if (check := self._zone_check(self._reader, wanted, options)) is not None:
             check.run()
         return wanted
@@ -128,17 +127,14 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         self, start: object, end: object, prefix: object, after: K | None, fields: Names | None, options: dict[str, Any]
     ) -> WrappedScan[Any]:
         decode = self._item_decoder(fields, options)
-        found = self._checked_range(start, end, prefix, after, options).scan(self.raw, options)
+        found = self._blocking_scan(self._codec.range(start, end, prefix, after), options, self.raw)
         return WrappedScan(iter(found), found, decode)
-
-    def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
-        return self._checked_range(start, end, prefix, None, options).scan(self.raw, {**options, "values": records})
 
     def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        wanted = self._checked_range(start, end, prefix, None, {})
+        wanted = self._checked_range(start, end, prefix, {})
         found: int = self.raw.count(wanted.start, wanted.end, prefix=wanted.prefix)
         return found
 
@@ -151,7 +147,7 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         **options: Unpack[WriteOptions],
     ) -> None:
         """Delete every key with start <= key < end, or every key with this prefix."""
-        wanted = self._checked_range(start, end, prefix, None, options)
+        wanted = self._checked_range(start, end, prefix, options)
         self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
 
     def clear(self) -> None:

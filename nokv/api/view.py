@@ -18,9 +18,10 @@ from __future__ import annotations  # noqa: TID251 - public signatures name type
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from nokv._ext.typed.rows import RowCodec
+from nokv._ext.typed.rows import Range, RowCodec
 from nokv._ext.typed.within import TransactionFamily
 from nokv.api.aliases import without_alias
 from nokv.api.arguments import IN_MEMORY, as_bytes, check_same_database, copied, several
@@ -32,6 +33,7 @@ from nokv.errors import NotFound, UsageError
 if TYPE_CHECKING:
     from nokv.api.changes import ChangeCodec
     from nokv.api.declaring import Declared
+    from nokv.api.questions import RowSource
     from nokv.api.schema.reading import FieldReads, Names
     from nokv.api.zones import ZoneCheck
 
@@ -41,28 +43,12 @@ Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
 
 
-class Range:
-    """The encoded arguments that select a range of keys."""
-
-    __slots__ = ("after", "end", "prefix", "start")
-
-    def __init__(self, start: bytes | None, end: bytes | None, prefix: bytes | None, after: bytes | None) -> None:
-        self.start = start
-        self.end = end
-        self.prefix = prefix
-        self.after = after
-
-    def scan(self, handle: Any, options: Mapping[str, Any]) -> Any:
-        """Begin a scan of this range of a handle."""
-        return handle.scan(self.start, self.end, prefix=self.prefix, after=self.after, **options)
-
-
 class View[K, V]:
     """A handle with the codecs of its keys and values. `raw` is the handle itself."""
 
     def __init__(self, raw: Any, codecs: Codecs, declared: Declared | None = None, reader: Any = None) -> None:
         """A batch cannot read, so its view needs the `reader` that it will be written to."""
-        self.raw = raw
+        self.raw = self._raw = raw
         self._reader = raw if reader is None else reader
         self._writes = raw if codecs.known is None or raw._kind == "snapshot" else raw._for_class(codecs.known)
         self._codecs = codecs
@@ -120,16 +106,20 @@ class View[K, V]:
         encoded = map(self._codec.pair_bytes, items)
         return list(encoded) if isinstance(items, IN_MEMORY) else encoded
 
-    def _range(self, start: object, end: object, prefix: object, after: K | None = None) -> Range:
-        codec = self._codec
-        after_key = None if after is None else codec.key_bytes(after)
-        return Range(codec.bound_bytes(start), codec.bound_bytes(end), codec.bound_bytes(prefix), after_key)
-
     def _zone_check(self, reader: Any, wanted: Range, options: Mapping[str, Any]) -> ZoneCheck | None:
         """Return the check that a range must pass against the keys of `reader`, or None if it has no datetime."""
         if self._zones is None:
             return None
         return self._zones.begin(reader, (wanted.start, wanted.end, wanted.after), wanted.prefix, options)
+
+    def _blocking_scan(self, wanted: Range, options: dict[str, Any], handle: Any) -> Any:
+        """Check a range against a blocking handle, and begin its scan there."""
+        if self._zones is not None and (check := self._zone_check(handle, wanted, options)) is not None:
+            check.run()
+        return wanted.scan(handle, options)
+
+    def _row_source(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> RowSource:
+        return partial(self._blocking_scan, self._codec.range(start, end, prefix), {**options, "values": records})
 
     def _field_reads(self) -> FieldReads:
         return self._codecs.reads
@@ -218,7 +208,7 @@ class View[K, V]:
         """Return the range for a watcher. Raise UsageError if the handle has none."""
         if self.raw._kind not in ("store", "family"):
             raise UsageError("a transaction, a batch or a snapshot cannot be watched", hint="watch a store or a family")
-        return self._range(None, None, prefix)
+        return self._codec.range(None, None, prefix)
 
     def _change_codec(self) -> ChangeCodec[K, V]:
         from nokv.api.changes import ChangeCodec

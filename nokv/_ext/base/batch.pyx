@@ -113,7 +113,12 @@ cdef bytes successor(bytes prefix):
     cdef Py_ssize_t n = len(prefix)
     while n > 0 and prefix[n - 1] == 255:
         n -= 1                              # no index below zero: extensions are compiled without wraparound
-    return None if n == 0 else prefix[:n - 1] + bytes((prefix[n - 1] + 1,))
+    if n == 0:
+        return None
+    cdef bytes following = PyBytes_FromStringAndSize(NULL, n)
+    cdef uint8_t* out = <uint8_t*>memcpy(PyBytes_AS_STRING(following), PyBytes_AS_STRING(prefix), n)
+    out[n - 1] += 1
+    return following
 
 
 cdef tuple prefix_bounds(object start, object end, object prefix):

@@ -21,9 +21,9 @@ from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, 
 from nokv._ext.db.apply cimport WritableStore
 from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.db.transaction cimport NOT_READ, TransactionCore, UsedFamily, add_write, add_writes, stored_key
-from nokv._ext.read.scan cimport new_scan
+from nokv._ext.read.scan cimport new_scan, trim_keys
 from nokv._ext.read.view cimport Store
-from nokv._ext.typed.entries cimport Changes, IndexPlan, IndexQuery, IndexRange, Keeper
+from nokv._ext.typed.entries cimport ENTRIES, Changes, IndexPlan, IndexQuery, IndexRange, Keeper
 
 from itertools import islice
 
@@ -347,6 +347,8 @@ cdef IndexScan new_index_scan(IndexRange wanted, Store store, Snapshot snapshot,
     else:
         scan.source = new_scan(store, hidden, snapshot.sequence, snapshot.now_ms, wanted.low, wanted.high, None, reverse, wanted.limit,
                                True, values)
+    if not values:
+        trim_keys(scan.source, len(wanted.plan.prefix))     # Its rows are then the entries.
     scan.wanted, scan.snapshot, scan.family = wanted, snapshot, family
     return scan
 
@@ -374,13 +376,14 @@ cdef class IndexScan:
                     self.release()
                     return False
                 page, has_ended = self.source._next_chunk()
-                self.entries = self.wanted.limited(self.wanted.entries(page))
+                self.entries = self.wanted.limited(self.wanted.entries(page) if self.wanted.plan.is_unique else page)
                 if has_ended or self.wanted.left == 0:
                     self.source = None
             entries = self.entries
             if self.wanted.needs_records:
                 # Records may be large, so the first few show how many fit into a page.
-                entries = entries[:self.part_size or FIRST_RECORDS]
+                if len(entries) > (self.part_size or FIRST_RECORDS):
+                    entries = entries[:self.part_size or FIRST_RECORDS]
                 keys = self.wanted.keys(entries)
                 self.snapshot.check()
                 records = self.snapshot.core.read_many(self.family, keys, self.snapshot.sequence, self.snapshot.now_ms)
@@ -417,6 +420,12 @@ cdef class IndexScan:
             return rows, False
         self.release()
         return rows, True
+
+    def _next_packed(self):
+        """Like `_next_chunk`, for a forward scan without a limit. Plain entries come as a packed page."""
+        if self.wanted.plan.is_unique or self.wanted.query.rows != ENTRIES or self.source is None:
+            return self._next_chunk()
+        return self.source._next_packed()
 
     def _skip(self, Py_ssize_t count):
         """Pass some rows, and return their number. That is 0 at the end."""

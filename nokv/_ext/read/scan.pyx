@@ -65,6 +65,8 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 from nokv._ext.sst.residency cimport read_clock
+from nokv._ext.typed.packed cimport pack_row, packed_size
+from nokv._ext.typed.tokens cimport Span
 
 from nokv._ext.base.budget import WouldWait
 from nokv._ext.sst.residency import NotInMemory
@@ -89,6 +91,7 @@ cdef enum:
     BOUNDS_INLINE = 88              # bounds that fit into this many bytes need no allocation
     LAST_FAMILY = 255               # a family's id is one byte
     NO_LIMIT = -1
+    PAGE_ROOM_FIRST = 900           # the C library allocates up to 1 KiB fastest
     SHORT_SCAN_FACTOR = 32          # a scan with a small limit mostly goes into a list, so its chunk may have more bytes
     CHUNK_GROWTH = 4                # each chunk has this many times the items of the one before
 
@@ -196,6 +199,9 @@ cdef class Scan:
     cdef size_t trim_bytes          # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values     # the user's arguments
     cdef bint only_counts           # each item is True, because only their number is wanted
+    cdef bint packs                 # each item is True, and stands for a row of `page`
+    cdef char* page
+    cdef size_t page_size, page_room
     cdef readonly uint64_t _written_at  # the sequence of the last key of a forward scan without pairs, or 0 after a compaction
     cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
     cdef bint busy                  # a chunk is being produced, which may release the GIL
@@ -225,6 +231,7 @@ cdef class Scan:
         self._discard_chunk()
         self._release()
         free(self.items)
+        free(self.page)
         if self.lower != self.inline_bounds:
             free(self.lower)
 
@@ -444,6 +451,27 @@ cdef class Scan:
         """Return the next chunk as a list, and whether the scan has ended. An inline call that is given up loses no item."""
         return self.take_chunk() or [], self.released
 
+    def _next_packed(self):
+        """Like `_next_chunk`, but return a packed page (typed/packed.pxd). It is for a forward scan with keys, read in no other way."""
+        if self.reverse or not self.keys or self.position < self.count:
+            raise UsageError("this scan cannot be packed")
+        self.packs, self.page_size = True, 0
+        self._available()
+        self._discard_chunk()
+        return PyBytes_FromStringAndSize(self.page, self.page_size), self.released
+
+    cdef int _pack(self, Span key, Span value) except -1:
+        cdef size_t size = packed_size(key, value)
+        cdef char* larger
+        if size > self.page_room - self.page_size:
+            larger = <char*>realloc(self.page, 2 * self.page_size + size + PAGE_ROOM_FIRST)
+            if larger == NULL:
+                raise MemoryError()
+            self.page, self.page_room = larger, 2 * self.page_size + size + PAGE_ROOM_FIRST
+        pack_row(self.page + self.page_size, key, value)
+        self.page_size += size
+        return 0
+
     cdef int _fail_again(self) except -1:
         """Raise an error on every call after a failure, so that a failed scan does not look complete."""
         raise UsageError(f"the scan ended with an error before ({self.failure})", hint="begin a new scan")
@@ -660,6 +688,8 @@ cdef class Scan:
                 return None
         if self.only_counts:
             return True
+        if self.packs:
+            return self._packed_item(Span(<const char*>key + start, size - start), kind, &value)
         if not self.values:
             return PyBytes_FromStringAndSize(<const char*>key + start, <Py_ssize_t>(size - start))
         user_value = self.core.user_value(self.view, kind, &value)
@@ -667,6 +697,17 @@ cdef class Scan:
         if not self.keys:
             return user_value
         return pair_of(key, size, user_value)
+
+    cdef inline object _packed_item(self, Span key, int kind, Slice* stored):
+        cdef Span value = Span(NULL, 0)
+        if self.values and kind == KIND_PUT and stored.size:
+            value = Span(<const char*>stored.data, stored.size)
+        elif self.values:
+            user_value = self.core.user_value(self.view, kind, stored)
+            value = Span(PyBytes_AS_STRING(user_value), PyBytes_GET_SIZE(user_value))
+        self.chunk_bytes += value.size
+        self._pack(key, value)
+        return True
 
     cdef int _fill_forward(self, Py_ssize_t want) except -1:
         """Fill a chunk forwards. The versions of a key come newest first, so the first visible one counts."""
@@ -676,7 +717,7 @@ cdef class Scan:
         cdef const uint8_t* last = self.last
         cdef size_t size, upper_size = self.upper_size, last_size = self.last_size
         cdef uint64_t trailer, sequence = self.sequence
-        cdef bint is_repeated, pairs = self.keys and self.values
+        cdef bint is_repeated, pairs = self.keys and self.values and not self.packs
         cdef object item
         # The scan ends at the first key that is not below this family. An empty end key makes that the scan's own family.
         cdef int family_end = upper[0] if upper_size == 1 else self.lower[0] + 1

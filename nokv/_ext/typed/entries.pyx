@@ -374,8 +374,8 @@ cdef class IndexRange:
         """Return the entries of stored rows."""
         cdef Py_ssize_t size = len(self.plan.prefix)
         if not self.plan.is_unique:
-            return [(<bytes?>stored)[size:] for stored in page]
-        entries = [(<bytes?>stored)[size:] + owner for stored, owner in page]
+            return [tail(stored, size) for stored in page]
+        entries = [tail(stored, size) + owner for stored, owner in page]
         return [entry for entry in entries if entry >= self.query.first and (self.query.last is None or entry < self.query.last)]
 
     cpdef list limited(self, list entries):
@@ -395,15 +395,24 @@ cdef class IndexRange:
             offset = self.plan.key_offset(span_of(<bytes?>entry), 0, &has_none)
             if offset < 0:
                 raise Corruption(f"an entry of the index {self.plan.name!r} is malformed", hint="nokv index rebuild makes it again")
-            keys.append((<bytes>entry)[offset:])
+            keys.append(tail(entry, offset))
         return keys
 
     cpdef list rows(self, list entries, list keys, list records):
         """Return the result for these entries. `keys` and `records` are None unless the query needs records.
 
         An entry without a record is left out. On a cluster, the two can expire a moment apart."""
+        cdef Py_ssize_t at
         if not self.needs_records:
             return self.keys(entries) if self.query.rows == KEYS else entries
+        if not len(entries) == len(keys) == len(records):
+            raise ValueError("each entry has a key and a record")
         if self.query.rows == PAIRS:
-            return [(key, record) for key, record in zip(keys, records) if record is not None]
-        return [(key, record, entry) for key, record, entry in zip(keys, records, entries) if record is not None]
+            return [(keys[at], records[at]) for at in range(len(keys)) if records[at] is not None]
+        return [(keys[at], records[at], entries[at]) for at in range(len(keys)) if records[at] is not None]
+
+
+cdef inline bytes tail(bytes data, Py_ssize_t start):
+    """Return `data[start:]`, without making a slice."""
+    start = min(start, len(data))
+    return PyBytes_FromStringAndSize(PyBytes_AS_STRING(data) + start, len(data) - start)

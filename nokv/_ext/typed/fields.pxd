@@ -25,7 +25,7 @@ cdef class Column:
     cdef readonly str name
     cdef Source source
     cdef Form form
-    cdef Py_ssize_t position
+    cdef Py_ssize_t position            # of its part, or of the first field on its path
     cdef tuple path, item_path
     cdef Kind kind, item_kind
     cdef object convert
@@ -40,7 +40,8 @@ cdef class FieldReader:
     cdef Py_ssize_t entry_parts, wanted_count
     cdef bytes is_wanted
     cdef object fallback
-    cdef bint only_falls_back
+    cdef bint only_falls_back, reads_key
     cdef int locate(self, Span key, Span value, Span entry, Span* spans) except -1
+    cdef int locate_entry(self, Span entry, Span* spans) except -1
     cdef int locate_row(self, object row, Span* spans) except -1
     cdef tuple objects(self, object row)

@@ -15,13 +15,15 @@ from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_Check
 from cpython.ref cimport Py_INCREF
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from cpython.unicode cimport PyUnicode_DecodeUTF8
-from libc.math cimport fabs, isfinite
+from libc.math cimport INFINITY, fabs, fmax, fmin, isfinite
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
-from nokv._ext.typed.kinds cimport FIELDS_MAX, RECORD, Kind, enter, has_member, span_of, take_member, trimmed
+from nokv._ext.typed.kinds cimport FIELDS_MAX, INTEGER, NUMBER, RECORD, Kind, span_of, trimmed
+from nokv._ext.typed.numbers cimport EXACT_DIGITS_MAX, parse_integer, parse_short_number
+from nokv._ext.typed.packed cimport unpack_row
 from nokv._ext.typed.parts cimport Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_raw
-from nokv._ext.typed.tokens cimport Members, Span, span_between
+from nokv._ext.typed.tokens cimport Span, span_between, word_at
 
 from numbers import Number
 
@@ -30,7 +32,11 @@ from nokv._ext.typed.kinds import Misfit
 cdef dict SOURCES = {"key": FROM_KEY, "value": FROM_VALUE, "entry": FROM_ENTRY}
 cdef dict FORMS = {"json": AS_JSON, "parts": AS_PARTS, "str": AS_TEXT, "bytes": AS_BYTES, "int": AS_INT}
 cdef bytes NULL_JSON = b"null"
+cdef object PACKED = object()
 cdef int64_t SMALL_SUM_MAX = 1LL << 61      # two numbers of this size can be added in 64 bits
+
+cdef enum:
+    RECENT_BITS = 7                         # a summarizer finds this power of two of recent groups without a dict
 
 
 @cython.final
@@ -46,6 +52,8 @@ cdef class Column:
         self.name, self.source, self.form, self.position = name, SOURCES[source], FORMS[form], position
         self.path, self.item_path = checked_path(path), checked_path(item_path)
         self.kind, self.item_kind, self.convert = kind, item_kind, convert
+        if self.path:
+            _, self.position = self.path[0]
         if (self.form == AS_JSON) != (kind is not None) or (self.form == AS_JSON and self.source != FROM_VALUE):
             raise ValueError("only a value is JSON, and only JSON has a kind")
 
@@ -100,7 +108,7 @@ cdef tuple checked_path(path):
     return tuple([tuple(step) for step in path])
 
 
-cdef Span parts_from(Span parts, Py_ssize_t first, Py_ssize_t count) except *:
+cdef inline Span parts_from(Span parts, Py_ssize_t first, Py_ssize_t count) except *:
     """Return `count` parts, beginning with the part `first`. A negative count stands for all that follows."""
     cdef Reader reader
     cdef const uint8_t* start = <const uint8_t*>parts.start
@@ -129,6 +137,7 @@ cdef class FieldReader:
             raise ValueError(f"at most {COLUMNS_MAX} fields can be read at once")
         is_wanted = bytearray(FIELDS_MAX)
         for column in self.columns:
+            self.reads_key |= column.source == FROM_KEY
             if column.path:
                 record, number = column.path[0]
                 if self.record is not None and record is not self.record:
@@ -140,24 +149,14 @@ cdef class FieldReader:
         """Set one span for each column. They point into the row, or into the default of a field."""
         cdef Span[FIELDS_MAX] found
         cdef Span source
-        cdef Members members
         cdef Column column
-        cdef Py_ssize_t at, number = -1, left = self.wanted_count
-        cdef const char* is_wanted = PyBytes_AS_STRING(self.is_wanted)
+        cdef Py_ssize_t at
         cdef bint is_none = False
         # 1. Pass over the record once, until the last field that is wanted.
-        if left:
+        if self.wanted_count:
             is_none = self.record.is_optional and self.record.is_none(trimmed(value))
-        if left and not is_none:
-            for at in range(len(self.record.fields)):
-                found[at].start = NULL
-            enter(&members, trimmed(value), c"{")
-            while left and has_member(&members):
-                number = self.record.number_of(members.name, number + 1)
-                source = take_member(&members)
-                if number >= 0 and is_wanted[number] and found[number].start == NULL:
-                    found[number] = source
-                    left -= 1
+            if not is_none:
+                self.record.find_fields(value, PyBytes_AS_STRING(self.is_wanted), self.wanted_count, found)
 
         # 2. Go on from there for each column.
         for at in range(len(self.columns)):
@@ -173,15 +172,20 @@ cdef class FieldReader:
                     raise Misfit("is not JSON")
             elif is_none:
                 spans[at] = span_of(NULL_JSON)
+            elif len(column.path) == 1 and found[column.position].start != NULL:
+                spans[at] = found[column.position]
             else:
-                number = (<tuple>column.path[0])[1]
-                spans[at] = column.descend(self.record.or_default(number, found[number]), column.path, 1)
+                spans[at] = column.descend(self.record.or_default(column.position, found[column.position]), column.path, 1)
         return 0
+
+    cdef int locate_entry(self, Span entry, Span* spans) except -1:
+        cdef Span nothing = span_of(b"")
+        return self.locate(parts_from(entry, self.entry_parts, -1) if self.reads_key else nothing, nothing, entry, spans)
 
     cdef int locate_row(self, object row, Span* spans) except -1:
         cdef Span nothing = span_of(b"")
         if type(row) is bytes:
-            return self.locate(parts_from(span_of(row), self.entry_parts, -1), nothing, span_of(row), spans)
+            return self.locate_entry(span_of(row), spans)
         if type(row) is not tuple or len(<tuple>row) < 2:
             raise TypeError("a row is an entry, or a tuple of a key, a value and perhaps an entry")
         for item in <tuple>row:
@@ -248,6 +252,28 @@ cdef class Summary:
     cdef double real_sum, lost          # of floats, and the rounding errors of that (Neumaier), as in Python's `sum`
     cdef bint has_floats, has_others
     cdef object other_sum               # of everything else, or None
+    cdef double least, greatest         # a number between these two cannot be a new `min` or `max`
+
+    def __cinit__(self):
+        self.least, self.greatest = INFINITY, -INFINITY
+
+    cdef inline int add_integer(self, int64_t number) except -1:
+        """Like `add`, but usually without making an object. A double must be able to hold the number."""
+        if not self.least <= number <= self.greatest or not -SMALL_SUM_MAX < self.small_sum < SMALL_SUM_MAX:
+            self.least, self.greatest = fmin(self.least, number), fmax(self.greatest, number)
+            return self.add(number)
+        self.count += 1
+        self.value_count += 1
+        self.small_sum += number
+        return 0
+
+    cdef inline int add_real(self, double real) except -1:
+        if not self.least <= real <= self.greatest:
+            self.least, self.greatest = fmin(self.least, real), fmax(self.greatest, real)
+            return self.add(real)
+        self.count += 1
+        self.value_count += 1
+        return self.add_float(real)
 
     cdef int add(self, object value) except -1:
         cdef int overflow = 0
@@ -330,49 +356,100 @@ cdef class Summarizer:
     cdef FieldReader reader
     cdef Py_ssize_t group_count
     cdef readonly dict groups
-    cdef dict by_bytes                  # the same summaries by the stored bytes of their groups, which saves making objects
+    cdef Column field
+    cdef dict by_bytes                  # (bytes, summary) by the stored bytes of a group, which saves making its objects
+    cdef list recent                    # some of those pairs, by a cheap hash of their bytes
 
     def __cinit__(self, FieldReader reader not None, Py_ssize_t group_count):
         if not 0 <= len(reader.columns) - group_count <= 1 or group_count < 0:
             raise ValueError("a summary has the columns of its groups, and at most one more")
         self.reader, self.group_count, self.groups, self.by_bytes = reader, group_count, {}, {}
+        self.field = reader.columns[group_count] if len(reader.columns) > group_count else None
+        self.recent = [None] * (1 << RECENT_BITS if group_count else 1)
 
-    def add(self, list rows not None):
+    def add(self, rows):
+        """Add a list of rows, or a packed page (packed.pxd)."""
         cdef Span[COLUMNS_MAX] spans
+        cdef Span page, key, value
         cdef Writer writer
-        cdef Py_ssize_t at, count = self.group_count
-        cdef Column field = self.reader.columns[count] if len(self.reader.columns) > count else None
-        cdef bytes last = None
-        cdef Summary summary = None
         begin_writer(&writer)
         try:
-            for row in rows:
-                if not self.reader.only_falls_back:
-                    try:
-                        self.reader.locate_row(row, spans)
-                        writer.size = 0
-                        for at in range(count):
-                            write_raw(&writer, <const uint8_t*>&spans[at].size, sizeof(Py_ssize_t))
-                            write_raw(&writer, <const uint8_t*>spans[at].start, spans[at].size)
-                        value = None if field is None else field.object_at(spans[count])
-                        # The rows of an index come in runs of one group.
-                        if last is None or len(last) != writer.size or memcmp(PyBytes_AS_STRING(last), writer.data, writer.size):
-                            last, stored = None, PyBytes_FromStringAndSize(<char*>writer.data, writer.size)
-                            summary = self.by_bytes.get(stored)
-                            if summary is None:
-                                group = tuple([(<Column>self.reader.columns[at]).object_at(spans[at]) for at in range(count)])
-                                summary = self.by_bytes[stored] = self.summary_of(group)
-                            last = stored
-                    except ValueError:
-                        if self.reader.fallback is None:
-                            raise
-                    else:
-                        summary.add(value)
-                        continue
-                items = self.reader.fallback(row)
-                self.summary_of(items[:count]).add(None if field is None else items[count])
+            if type(rows) is not bytes:
+                for row in <list?>rows:
+                    if not self.added(row, key, value, spans, &writer):
+                        self.add_unusual(row)
+                return
+            page = span_of(rows)
+            while unpack_row(&page, &key, &value):
+                if not self.added(PACKED, key, value, spans, &writer):
+                    self.add_unusual(key.start[:key.size] if value.start == NULL else (key.start[:key.size], value.start[:value.size]))
+            if page.size:
+                raise ValueError("a packed page ends inside a row")
         finally:
             end_writer(&writer)
+
+    cdef bint added(self, object row, Span key, Span value, Span* spans, Writer* writer) except -1:
+        """Add a row, or if that is PACKED the one with this key and value. Return False if the fallback has to read it."""
+        cdef Column field = self.field
+        cdef Summary summary
+        cdef Span span
+        cdef int64_t number = 0
+        cdef double real = 0
+        cdef bint is_integer = False, is_real = False
+        if self.reader.only_falls_back:
+            return False
+        item = None
+        try:
+            if row is not PACKED:
+                self.reader.locate_row(row, spans)
+            elif value.start == NULL:
+                self.reader.locate_entry(key, spans)
+            else:
+                self.reader.locate(key, value, span_of(b""), spans)
+            if field is not None:
+                span = spans[self.group_count]
+                if field.form == AS_JSON and field.convert is None and field.kind.members is None:
+                    is_integer = field.kind.sort == INTEGER and span.size <= EXACT_DIGITS_MAX and parse_integer(span, &number)
+                    is_real = field.kind.sort == NUMBER and parse_short_number(span, &real)
+                if not is_integer and not is_real:
+                    item = field.object_at(span)
+            summary = self.summary_at(spans, writer)
+        except ValueError:
+            if self.reader.fallback is None:
+                raise
+            return False
+        if is_integer:
+            summary.add_integer(number)
+        elif is_real:
+            summary.add_real(real)
+        else:
+            summary.add(item)
+        return True
+
+    cdef int add_unusual(self, object row) except -1:
+        items = self.reader.fallback(row)
+        return self.summary_of(items[:self.group_count]).add(None if self.field is None else items[self.group_count])
+
+    cdef inline Summary summary_at(self, Span* spans, Writer* writer):
+        """Return the summary of the group that has these stored bytes."""
+        cdef Py_ssize_t at, count = self.group_count
+        cdef Span group = spans[0] if count == 1 else span_of(b"")
+        if count > 1:
+            writer.size = 0
+            for at in range(count):
+                write_raw(writer, <const uint8_t*>&spans[at].size, sizeof(Py_ssize_t))
+                write_raw(writer, <const uint8_t*>spans[at].start, spans[at].size)
+            group = Span(<const char*>writer.data, writer.size)
+        cdef size_t slot = cheap_hash(group) >> (64 - RECENT_BITS)      # That of no bytes is 0.
+        cdef tuple pair = <tuple>self.recent[slot]
+        if pair is None or len(<bytes>pair[0]) != group.size or memcmp(PyBytes_AS_STRING(pair[0]), group.start, group.size):
+            stored = PyBytes_FromStringAndSize(group.start, group.size)
+            pair = self.by_bytes.get(stored)
+            if pair is None:
+                items = tuple([(<Column>self.reader.columns[at]).object_at(spans[at]) for at in range(count)])
+                pair = self.by_bytes[stored] = stored, self.summary_of(items)
+            self.recent[slot] = pair
+        return <Summary>pair[1]
 
     cdef Summary summary_of(self, tuple items):
         group = items[0] if len(items) == 1 else items
@@ -380,6 +457,18 @@ cdef class Summarizer:
         if summary is None:
             summary = self.groups[group] = Summary.__new__(Summary)
         return summary
+
+
+cdef inline uint64_t cheap_hash(Span span) noexcept:
+    """Return a number whose highest bits depend on the first and the last eight bytes."""
+    cdef uint64_t bits = 0
+    cdef Py_ssize_t at
+    if span.size >= 8:
+        bits = word_at(span.start) * 31 + word_at(span.start + span.size - 8)
+    else:
+        for at in range(span.size):
+            bits = bits << 8 | <uint8_t>span.start[at]
+    return (bits ^ bits >> 32) * 0x9E3779B97F4A7C15ULL
 
 
 def row_bytes(list rows not None):

@@ -29,11 +29,12 @@ cdef class Kind:
     cdef bint is_optional, has_records
     cdef Kind items
     cdef frozenset members
-    cdef tuple fields, names, defaults  # for each field its Kind, its name as JSON, and its default as JSON or None
+    cdef tuple fields, names, defaults  # for each field its Kind, its name as JSON with a colon, and its default as JSON or None
     cdef dict numbers                   # of the fields, by their stored names
     cdef Py_ssize_t required            # the number of fields without a default
     cdef object convert
-    cdef Py_ssize_t number_of(self, Span name, Py_ssize_t expected) except -2
+    cdef Py_ssize_t next_field(self, Members* members, Py_ssize_t expected) except -3
+    cdef int find_fields(self, Span record, const char* is_wanted, Py_ssize_t wanted_count, Span* found) except -1
     cdef bint is_none(self, Span span) noexcept
     cdef Span or_default(self, Py_ssize_t number, Span span) except *
     cdef Span field_in(self, Span record, Py_ssize_t number) except *

@@ -17,6 +17,7 @@ from libc.string cimport memcmp, memset
 from nokv._ext.typed.numbers cimport SHORT_DIGITS_MAX, parse_integer, parse_short_number
 from nokv._ext.typed.tokens cimport (
     Members, Span, is_null, is_space, next_member, open_members, skip_printable, skip_space, skip_string, skip_value, span_between,
+    word_at,
 )
 
 import json
@@ -29,6 +30,8 @@ import_datetime()
 
 cdef enum:
     SHOWN_BYTES = 60
+    UNKNOWN_FIELD = -1
+    NO_MORE_FIELDS = -2
 
 cdef object UTC_ZONE = UTC, scanstring = json.decoder.scanstring
 cdef dict SORTS = {
@@ -62,21 +65,45 @@ cdef class Kind:
         if (self.items is not None) != (self.sort in (ARRAY, MAPPING)) or len(type.fields) > FIELDS_MAX:
             raise ValueError(f"only a list or a dict has items, and a record has at most {FIELDS_MAX} fields")
         self.fields = tuple([Kind(field.type, convert) for field in type.fields])
-        self.names = tuple([json.dumps(field.stored, ensure_ascii=False).encode() for field in type.fields])
+        self.names = tuple([json.dumps(field.stored, ensure_ascii=False).encode() + b":" for field in type.fields])
         self.defaults = tuple([None if field.default is None else field.default.encode() for field in type.fields])
         self.numbers = {field.stored: number for number, field in enumerate(type.fields)}
         self.required = self.defaults.count(None)
         self.has_records = self.sort == RECORD or (self.items is not None and self.items.has_records)
 
     # -- finding fields -----------------------------------------------------------------------------------------------
-    cdef Py_ssize_t number_of(self, Span name, Py_ssize_t expected) except -2:
-        """Return the number of the field with this JSON name, or -1. Most records have their fields in the order of the class."""
-        cdef bytes known
+    cdef inline Py_ssize_t next_field(self, Members* members, Py_ssize_t expected) except -3:
+        """Move to the next value of a record, and return the number of its field, or UNKNOWN_FIELD, or NO_MORE_FIELDS.
+
+        Most records have their fields in the order of the class, and no spaces, so the name that is `expected` is tried first."""
+        cdef const char* p = members.p + members.has_begun
+        cdef Span name
         if expected < len(self.names):
-            known = <bytes>self.names[expected]
-            if PyBytes_GET_SIZE(known) == name.size and memcmp(PyBytes_AS_STRING(known), name.start, name.size) == 0:
-                return expected
-        return self.numbers.get(text_of(name), -1)
+            name = span_of(<bytes>self.names[expected])
+            if name.size < members.end - p and (not members.has_begun or members.p[0] == c",") and is_at(p, name):
+                if not is_space(p[name.size]):
+                    members.p, members.has_begun, members.name = p + name.size, True, span_between(p, p + name.size - 1)
+                    return expected
+        if not has_member(members):
+            return NO_MORE_FIELDS
+        return self.numbers.get(text_of(members.name), UNKNOWN_FIELD)
+
+    cdef int find_fields(self, Span record, const char* is_wanted, Py_ssize_t wanted_count, Span* found) except -1:
+        """Pass over a record until the last of the wanted fields. Set `found` for each field, with NULL unless it was met."""
+        cdef Members members
+        cdef Py_ssize_t number
+        cdef const char* start
+        for number in range(len(self.fields)):
+            found[number].start = NULL
+        enter(&members, trimmed(record), c"{")
+        number = UNKNOWN_FIELD
+        while wanted_count and (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+            start = members.p
+            pass_member(&members)
+            if number >= 0 and is_wanted[number] and found[number].start == NULL:
+                found[number] = span_between(start, members.p)
+                wanted_count -= 1
+        return 0
 
     cdef bint is_none(self, Span span) noexcept:
         """Return True for null, and for the empty cell of an imported file unless this type could be an empty text."""
@@ -102,8 +129,7 @@ cdef class Kind:
         cdef Span found
         cdef Py_ssize_t last = -1
         enter(&members, record, c"{")
-        while has_member(&members):
-            last = self.number_of(members.name, last + 1)
+        while (last := self.next_field(&members, last + 1)) != NO_MORE_FIELDS:
             found = take_member(&members)
             if last == number:
                 return found
@@ -116,7 +142,7 @@ cdef class Kind:
         if found.start != NULL:
             return b"".join((data[:found.start - start], value, data[found.start - start + found.size:]))
         rest = data[whole.start - start + 1:].lstrip()
-        return b"".join((b"{", self.names[number], b":", value, b"" if rest.startswith(b"}") else b",", rest))
+        return b"".join((b"{", self.names[number], value, b"" if rest.startswith(b"}") else b",", rest))
 
     # -- converting ---------------------------------------------------------------------------------------------------
     def load(self, bytes data not None):
@@ -198,8 +224,7 @@ cdef class Kind:
         cdef Py_ssize_t number = -1, required = 0
         memset(seen, 0, sizeof(seen))
         open_members(&members, p, end, c"{")
-        while has_member(&members):
-            number = self.number_of(members.name, number + 1)
+        while (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
             if number < 0:
                 raise Misfit("is not declared", text_of(members.name))
             if seen[number >> 6] >> (number & 63) & 1:
@@ -230,23 +255,20 @@ cdef class Kind:
         """Return the end of the value at `p`, or NULL if it has an unknown field."""
         cdef Members members
         cdef Py_ssize_t number = -1
-        cdef Kind kind = self.items
         if not self.has_records or not open_members(&members, p, end, c"[" if self.sort == ARRAY else c"{"):
             members.p, members.end = p, end
-            take_member(&members)
-            return members.p
-        while has_member(&members):
-            if self.sort == RECORD:
-                number = self.number_of(members.name, number + 1)
-                if number < 0:
+            pass_member(&members)
+        elif self.sort != RECORD:
+            while members.p != NULL and has_member(&members):
+                members.p = self.items.known_to(members.p, end)
+        else:
+            while members.p != NULL and (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+                if number == UNKNOWN_FIELD:
                     return NULL
-                kind = <Kind>self.fields[number]
-            if not kind.has_records:
-                take_member(&members)
-                continue
-            members.p = kind.known_to(members.p, end)
-            if members.p == NULL:
-                return NULL
+                if (<Kind>self.fields[number]).has_records:
+                    members.p = (<Kind>self.fields[number]).known_to(members.p, end)
+                else:
+                    pass_member(&members)
         return members.p
 
 
@@ -316,11 +338,30 @@ cdef bint has_member(Members* members) except -1:
     return found
 
 
-cdef Span take_member(Members* members) except *:
-    cdef const char* start = members.p
-    members.p = skip_value(start, members.end)
+cdef inline int pass_member(Members* members) except -1:
+    members.p = skip_value(members.p, members.end)
     if members.p == NULL:
         raise Misfit("is not JSON")
+    return 0
+
+
+cdef inline bint is_at(const char* p, Span text) noexcept:
+    """Return True if `text` follows at `p`, where there is room for it. Calling `memcmp` would take longer for a name."""
+    cdef Py_ssize_t at = 0, size = text.size
+    if size < 4:
+        return memcmp(p, text.start, size) == 0
+    if size < 8:
+        return memcmp(p, text.start, 4) == 0 and memcmp(p + size - 4, text.start + size - 4, 4) == 0
+    while at < size - 8:
+        if word_at(p + at) != word_at(text.start + at):
+            return False
+        at += 8
+    return word_at(p + size - 8) == word_at(text.start + size - 8)
+
+
+cdef Span take_member(Members* members) except *:
+    cdef const char* start = members.p
+    pass_member(members)
     return span_between(start, members.p)
 
 
@@ -335,17 +376,15 @@ cdef object collection_of(Kind kind, Span span):
             items.append(kind.items.value(take_member(&members)))
         return items
     found = {}
-    while has_member(&members):
-        if kind.sort == MAPPING:
+    if kind.sort == MAPPING:
+        while has_member(&members):
             name = text_of(members.name)
             found[name] = kind.items.value(take_member(&members))
-            continue
-        number = kind.number_of(members.name, number + 1)
+        return found
+    while (number := kind.next_field(&members, number + 1)) != NO_MORE_FIELDS:
         span = take_member(&members)
         if number >= 0:
             found[number] = (<Kind>kind.fields[number]).value(span)
-    if kind.sort == MAPPING:
-        return found
     for number in range(len(kind.fields)):
         if number not in found:
             found[number] = (<Kind>kind.fields[number]).value(kind.or_default(number, span_between(NULL, NULL)))

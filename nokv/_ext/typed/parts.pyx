@@ -210,6 +210,13 @@ cdef class Parts:
         cdef Reader reader = reader_of(data)
         return tuple([self.read(&reader, number) for number in range(len(self.parts))])
 
+    def has_times(self, tuple bounds not None):
+        """Return True if there is a datetime in one of these results of `encode_leading`, some of which may be None."""
+        for bound in bounds if self.times else ():
+            if bound is not None and self.find_times(bound):
+                return True
+        return False
+
     def find_times(self, bytes leading not None):
         """Return the offsets of the datetimes in a result of `encode_leading`."""
         cdef Reader reader = reader_of(leading)

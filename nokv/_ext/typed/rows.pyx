@@ -7,6 +7,7 @@ program's own codec, and to explain why a codec has refused something (nokv/api/
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.object cimport PyObject_Call
 from cpython.unicode cimport PyUnicode_AsUTF8String
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memchr
@@ -33,6 +34,19 @@ cdef inline bint is_doubtful(Doubt doubt, object data) noexcept:
     if doubt == MAY_BE_NO_INT:
         return PyBytes_GET_SIZE(data) == 8 and start[0] != 0x7f and start[0] != 0x80
     return memchr(start, 0, PyBytes_GET_SIZE(data)) != NULL
+
+
+@cython.final
+@cython.freelist(8)
+cdef class Range:
+    """The encoded arguments that select a range of keys."""
+
+    cdef readonly object start, end, prefix, after
+
+    def scan(self, handle, dict options not None):
+        """Begin a scan of this range of a handle. The arguments are added to `options`, which saves a copy."""
+        options["prefix"], options["after"] = self.prefix, self.after
+        return PyObject_Call(handle.scan, (self.start, self.end), options)
 
 
 @cython.final
@@ -82,9 +96,16 @@ cdef class RowCodec:
             self.guard.note()
             self.must_note, self.key_doubt, self.value_doubt = False, NO_DOUBT, NO_DOUBT
 
-    def bound_bytes(self, bound):
+    cpdef bound_bytes(self, bound):
         """Encode a bound or a prefix of a range, which may have only the first parts of a composite key, or be None."""
         return None if bound is None else self.owned(self.encoded(self.encode_bound, bound, "key"))
+
+    def range(self, start, end, prefix, after=None):
+        """Encode the arguments of a scan."""
+        cdef Range wanted = Range.__new__(Range)
+        wanted.after = None if after is None else self.key_bytes(after)
+        wanted.start, wanted.end, wanted.prefix = self.bound_bytes(start), self.bound_bytes(end), self.bound_bytes(prefix)
+        return wanted
 
     def keys_bytes(self, keys):
         """Encode some keys into a list."""

@@ -11,7 +11,9 @@ from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.unicode cimport PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_KIND, PyUnicode_READ
 from libc.math cimport isfinite
-from libc.stdint cimport int64_t
+
+from nokv._ext.typed.numbers cimport parse_short_number
+from nokv._ext.typed.tokens cimport Span
 
 from datetime import UTC
 
@@ -20,7 +22,6 @@ import_datetime()
 cdef object UTC_ZONE = UTC, ABSENT = object()
 
 cdef enum:
-    EXACT_DIGITS_MAX = 15       # a double has every integer of this many digits, and every power of ten below it
     FIRST_SURROGATE = 0xD800
     LAST_SURROGATE = 0xDFFF
     # A date such as 20260314 or 202603141200 that is taken for a Unix time lies outside these years.
@@ -115,7 +116,7 @@ cdef class JsonCodec:
 
     def decode(self, data):
         cdef double number = 0
-        if self.is_float and type(data) is bytes and parse_short_float(data, &number):
+        if self.is_float and type(data) is bytes and parse_short_number(Span(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)), &number):
             return number
         record = self.loaded(data)
         for get, check in self.times:
@@ -131,30 +132,3 @@ cdef class JsonCodec:
         except self.refusal:
             pass
         return self.lenient_load(data)
-
-
-cdef bint parse_short_float(bytes data, double* number) noexcept:
-    """Parse a JSON number such as -12.75. Return False if it has no fraction, an exponent or too many digits.
-
-    Both operands of the division are exact, so the result is correctly rounded (Clinger's fast path)."""
-    cdef const char* text = PyBytes_AS_STRING(data)
-    cdef Py_ssize_t at, size = PyBytes_GET_SIZE(data), point = 0
-    cdef bint is_negative = size > 0 and text[0] == c"-"
-    cdef int64_t digits = 0, divisor = 1
-    text += is_negative
-    size -= is_negative
-    if size > EXACT_DIGITS_MAX + 1:
-        return False
-    for at in range(size):
-        if c"0" <= text[at] <= c"9":
-            digits = digits * 10 + (text[at] - c"0")
-            if point:
-                divisor *= 10
-        elif text[at] == c"." and at and not point:
-            point = at
-        else:
-            return False
-    if divisor == 1 or (text[0] == c"0" and point > 1):     # JSON has no leading zeros
-        return False
-    number[0] = (-<double>digits if is_negative else <double>digits) / <double>divisor
-    return True

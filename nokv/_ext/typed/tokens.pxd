@@ -7,6 +7,17 @@ data ends too early. They check only as much of the grammar as they need to stay
 from libc.stdint cimport uint64_t
 from libc.string cimport memcpy
 
+cdef extern from *:
+    """
+    #if __BYTE_ORDER__ == __ORDER_BIG_ENDIAN__
+    #define nokv_first_byte_lowest(word) __builtin_bswap64(word)
+    #else
+    #define nokv_first_byte_lowest(word) (word)
+    #endif
+    """
+    uint64_t first_byte_lowest "nokv_first_byte_lowest"(uint64_t word) noexcept nogil
+    int lowest_bit "__builtin_ctzll"(uint64_t word) noexcept nogil
+
 cdef struct Span:
     const char* start                   # NULL if there is no such value
     Py_ssize_t size
@@ -27,8 +38,13 @@ cdef inline const char* skip_space(const char* p, const char* end) noexcept nogi
         p += 1
     return p
 
+cdef inline uint64_t word_at(const char* p) noexcept nogil:
+    cdef uint64_t word
+    memcpy(&word, p, 8)
+    return first_byte_lowest(word)
+
 cdef inline uint64_t bytes_below(uint64_t word, unsigned char limit) noexcept nogil:
-    """Return a number other than 0 if one of the eight bytes is below `limit`, which is at most 128."""
+    """Return 0 if none of the eight bytes is below `limit`, which is at most 128. Otherwise the lowest bit is in the first such."""
     return (word - 0x0101010101010101ULL * limit) & ~word & 0x8080808080808080ULL
 
 cdef inline uint64_t quotes_or_backslashes(uint64_t word) noexcept nogil:
@@ -36,11 +52,11 @@ cdef inline uint64_t quotes_or_backslashes(uint64_t word) noexcept nogil:
 
 cdef inline const char* skip_unescaped(const char* p, const char* end) noexcept nogil:
     """Pass the bytes of a string up to the next quote or backslash, or up to `end`."""
-    cdef uint64_t word
+    cdef uint64_t found
     while end - p >= 8:
-        memcpy(&word, p, 8)
-        if quotes_or_backslashes(word):
-            break
+        found = quotes_or_backslashes(word_at(p))
+        if found:
+            return p + (lowest_bit(found) >> 3)
         p += 8
     while p < end and p[0] != c'"' and p[0] != c"\\":
         p += 1
@@ -48,11 +64,12 @@ cdef inline const char* skip_unescaped(const char* p, const char* end) noexcept 
 
 cdef inline const char* skip_printable(const char* p, const char* end) noexcept nogil:
     """Like `skip_unescaped`, but stop at control characters and at anything but ASCII too."""
-    cdef uint64_t word
+    cdef uint64_t word, found
     while end - p >= 8:
-        memcpy(&word, p, 8)
-        if quotes_or_backslashes(word) | bytes_below(word, 0x20) | (word & 0x8080808080808080ULL):
-            break
+        word = word_at(p)
+        found = quotes_or_backslashes(word) | bytes_below(word, 0x20) | (word & 0x8080808080808080ULL)
+        if found:
+            return p + (lowest_bit(found) >> 3)
         p += 8
     while p < end and p[0] != c'"' and p[0] != c"\\" and 0x20 <= <unsigned char>p[0] < 0x80:
         p += 1

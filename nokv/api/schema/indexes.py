@@ -18,6 +18,11 @@ from nokv.api.schema.reading import FieldReads
 from nokv.api.zones import ZoneCheck, ZoneRule
 from nokv.errors import UsageError
 
+type Bounds = tuple[bytes | None, ...]
+"""The encoded `start`, `end`, `after` and `prefix`."""
+type Asked = tuple[IndexQuery, Bounds | None]
+"""A query, and its bounds if they have a datetime."""
+
 
 class IndexCodec:
     """One index of a declaration. With `codec`, its rows are read with the program's classes, whose types are in
@@ -45,7 +50,7 @@ class IndexCodec:
         self._field_count = len(parts)
         self._bound_count = len(parts) + (len(schema.key.type.fields) or 1)
         self._parts = Parts(parts if self._encode_key is not None else parts + layout_parts(schema.key))
-        self._zones = ZoneRule(self._parts.find_times, self._leading) if self._parts.times else None
+        self._zones = ZoneRule(self._parts.find_times, self._leading)
 
     @functools.cached_property
     def reads(self) -> FieldReads:
@@ -56,8 +61,8 @@ class IndexCodec:
 
     def query(
         self, start: Any, end: Any, prefix: Any, after: Any, reverse: bool, limit: int | None, rows: str
-    ) -> tuple[IndexQuery, tuple[bytes | None, ...]]:
-        """Return the query for these arguments of `scan`, and the encoded `start`, `end`, `after` and `prefix`."""
+    ) -> Asked:
+        """Encode these arguments of `scan`."""
         low = None if start is None else self._bound(start)
         high = None if end is None else self._bound(end)
         head = None if prefix is None else self._bound(prefix)
@@ -66,17 +71,20 @@ class IndexCodec:
         first, last = scan_range(first, last, head, limit)
         if last is not None and first > last:
             last = first
-        return IndexQuery(self.plan, first, last, reverse, limit, rows), (low, high, passed, head)
+        bounds = low, high, passed, head
+        query = IndexQuery(self.plan, first, last, reverse, limit, rows)
+        return query, bounds if self._parts.has_times(bounds) else None
 
-    def zone_check(self, handle: Any, bounds: tuple[bytes | None, ...], options: Mapping[str, Any]) -> ZoneCheck | None:
-        """Return the check that the bounds must pass against the entries of `handle`, or None if they have no
-        datetime."""
-        if self._zones is None:
+    def zone_check(self, handle: Any, bounds: Bounds | None, options: Mapping[str, Any]) -> ZoneCheck | None:
+        """Return the check that the bounds of a query must pass against the entries of `handle`, if there are any."""
+        if bounds is None:
             return None
         return self._zones.begin(_Entries(handle, self), bounds[:3], bounds[3], options)
 
     def _bound(self, bound: Any) -> bytes:
         try:
+            if type(bound) is tuple and len(bound) < self._bound_count:
+                return self._parts.encode_leading(bound)
             return self._encoded(bound)
         except REFUSALS as error:
             try:

@@ -289,8 +289,11 @@ class _Work:
             if is_unchanged:
                 # This read makes the commit fail if the family is dropped, so that no declaration outlives its family.
                 await resolved(txn.get(b"", family=self._family))
-                if stored is None:  # A drop on a cluster may have been interrupted before it deleted these rows.
-                    txn.delete_range(prefix=own_prefix(self._name), family=self._hidden)
+                # A drop on a cluster may have been interrupted before it deleted these rows. A needless deletion of
+                # their range would slow down all scans of the indexes until the next compaction.
+                own = own_prefix(self._name)
+                if stored is None and await listed(txn.scan(prefix=own, limit=1, values=False, family=self._hidden)):
+                    txn.delete_range(prefix=own, family=self._hidden)
                 self._write(txn, following)
             return is_unchanged
 

@@ -75,15 +75,17 @@ class FieldReads:
         self._prepared: dict[object, Any] = {}
 
     def _once[T](self, prepare: Callable[..., T], *arguments: Any) -> T:
-        key = prepare.__name__, *(tuple(each) if isinstance(each, list) else each for each in arguments)
+        key = prepare.__name__, arguments
         try:
             return self._prepared[key]  # type: ignore[no-any-return]
         except KeyError:
             if len(self._prepared) >= PREPARED_MAX:
                 self._prepared.clear()
         except TypeError:
+            if any(isinstance(each, list) for each in arguments):
+                return self._once(prepare, *(tuple(each) if isinstance(each, list) else each for each in arguments))
             raise UsageError(f"fields are named by a text or a tuple of texts, not by {arguments!r:.100}") from None
-        found = self._prepared[key] = prepare(*key[1:])
+        found = self._prepared[key] = prepare(*arguments)
         return found
 
     # -- scan(fields=) ------------------------------------------------------------------------------------------------
@@ -197,6 +199,8 @@ class FieldReads:
             place.form in ("whole", "tuple") or self.paths.schema.key.form == "opaque"
         )
         if is_whole_key and codec is not None:
+            if self.paths.schema.key.form in ("str", "int"):
+                return Column(place.name, "key", self.paths.schema.key.form)
             return Column(place.name, "key", "bytes", convert=codec.key_of)
         if place.form == "whole":
             return self.paths.column(replace(place, form="tuple"))
