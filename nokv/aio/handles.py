@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
 from contextvars import copy_context
+from functools import cached_property
 from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -45,7 +46,7 @@ class Reads(BlockingTwin):
     _host: Host
     _target: Any  # a DB, Family, Snapshot or SnapshotFamily
 
-    @property
+    @cached_property
     def _home(self) -> frozenset[str] | None:
         """See `check_same_database`."""
         return getattr(self._target, "_home", None)

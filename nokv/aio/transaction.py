@@ -37,13 +37,9 @@ class AsyncTransaction:
 
     def __init__(self, host: Host, inner: Transaction) -> None:
         self._host = host
+        self._home = host.database._home  # see `check_same_database`
         self._inner = inner
         self._calls = TransactionCalls(host)
-
-    @property
-    def _home(self) -> frozenset[str] | None:
-        """See `check_same_database`."""
-        return self._inner._home
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if there is a value under `key`."""
@@ -367,6 +363,7 @@ class PendingTransaction(AsyncTransaction):
 
     def __init__(self, host: Host, begun: Future[Transaction]) -> None:
         self._host = host
+        self._home = host.database._home
         self._begun = begun
         self._calls = TransactionCalls(host)
 

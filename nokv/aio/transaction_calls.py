@@ -47,11 +47,11 @@ class TransactionCalls:
         self, family: FamilyLike, key: object, function: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> T:
         """Make a call that reads and then writes `key`. Unless that is bytes, the call may change any key."""
-        found = self.attempt(family, self._host.try_call, function, *args, **kwargs)
+        found: T = self.attempt(family, self._host.try_call, function, *args, **kwargs)
         if found is not DEFERRED:
             if self._host.must_pause:
                 await self._host.pause()
-            return cast(T, found)
+            return found
         is_cancelled = False
 
         def unless_cancelled() -> Any:
@@ -117,7 +117,8 @@ def blocking_family(family: Any) -> FamilyLike:
     """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.
 
     Names, ids and blocking handles are returned as they are."""
-    return cast(FamilyLike, getattr(family, "_family", family))
+    blocking: FamilyLike = getattr(family, "_family", family)
+    return blocking
 
 
 def _is_at_hand(family: FamilyLike) -> bool:

@@ -3,7 +3,7 @@
 
 import functools
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
@@ -158,26 +158,31 @@ class Declared:
             )
         return found
 
-    def additions(self, record: Any) -> Iterator[tuple[Any, bytes, Change[bool] | None]]:
-        """Yield the attempts of `add`: a key, its bytes, and a change that returns False if the key exists.
+    def attempt(self, key: Any, data: bytes) -> tuple[Any, bytes, Change[bool]] | None:
+        """Return an attempt to add a `prepared` record: a key, its bytes, and a change that returns False if it exists.
 
-        A change of None says that `numbers.reserve` must be called first. This ends by raising Duplicate."""
-        key, data = self._prepared(record)
+        Return None if `numbers.reserve` must be called first."""
         if key is not None:
             stored = self._codec.key_bytes(key)
             if self._is_numbered and self.numbers.note(key):  # No later record may be given this number.
-                yield key, stored, None
-            yield key, stored, functools.partial(_add_unless_present, data)
+                return None
+            return key, stored, functools.partial(_add_unless_present, data)
+        number = self.numbers.take()
+        if number is None:
+            return None
+        if self._key_field is not None and self._known is not None:
+            position, _ = self._key_field
+            data = self._known.with_field(data, position, b"%d" % number)
+        return number, encode_int(number), functools.partial(_add_unless_present, data)
+
+    def check_retry(self, key: Any) -> None:
+        """Raise Duplicate for a `prepared` key that exists. A number is simply replaced, because another process may
+        have put a record under one of this process's block."""
+        if key is not None:
             problem = f"the family {self._arguments.name!r} has the key {key!r:.200} already"
             raise Duplicate(problem, hint="put replaces a record")
-        while True:  # Another process may have put a record under a number of this one's block.
-            number = self.numbers.take()
-            if number is None:
-                yield None, b"", None
-            else:
-                yield number, encode_int(number), functools.partial(_add_unless_present, self._numbered(data, number))
 
-    def _prepared(self, record: Any) -> tuple[Any, bytes]:
+    def prepared(self, record: Any) -> tuple[Any, bytes]:
         """Return the key of a new record, or None if it is to get a number, and its value."""
         if self._key_of is None:
             if not self._is_numbered:
@@ -195,13 +200,6 @@ class Declared:
             record = patched(record, {field.name: 0}) if key is None and not field.type.is_optional else record
             key = None
         return key, self._codec.value_bytes(record)
-
-    def _numbered(self, data: bytes, number: int) -> bytes:
-        """Return the value of `_prepared` with its number, if that is one of its fields."""
-        if self._key_field is None or self._known is None:
-            return data
-        position, _ = self._key_field
-        return self._known.with_field(data, position, b"%d" % number)
 
     async def drop_index(self, name: str) -> None:
         """Remove an index from the family, and from what this process has declared."""

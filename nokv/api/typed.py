@@ -94,13 +94,16 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         An `int` key that is 0 or None, or is not a field, gets the next free number."""
         declared = self._declaration("add")
         self._check_can_read("add")
-        attempts = declared.additions(record)
+        own_key, data = declared.prepared(record)
         while True:
-            key, stored, change = next(attempts)
-            if change is None:
+            if (attempt := declared.attempt(own_key, data)) is None:
                 declared.numbers.reserve_blocking()
-            elif self._writes._modify(stored, change, **options):
-                return cast(K, key)
+                continue
+            key: K
+            key, stored, change = attempt
+            if self._writes._modify(stored, change, **options):
+                return key
+            declared.check_retry(own_key)
 
     def patch(self, key: K, /, **fields: Any) -> V:
         """Change these fields of a record atomically, and return it. It keeps its expiry. Raise NotFound."""

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from nokv._ext.typed.rows import Range, RowCodec
 from nokv._ext.typed.within import TransactionFamily
-from nokv.api.aliases import without_alias
 from nokv.api.arguments import IN_MEMORY, as_bytes, check_same_database, copied, several
 from nokv.api.derived import MISSING, Change
 from nokv.api.numeric import Addition, CounterFormat, converted, whole_number
@@ -80,9 +79,9 @@ class View[K, V]:
 
     def _addition(self, by: object) -> Addition:
         """Return an increment that reads and writes its counter with the codec of the values."""
-        codec, (_, kind) = self._codec, self._codecs.kinds
+        codec = self._codec
         codec.note()  # A store of a cluster may add without this codec.
-        known = CounterFormat.INT64 if without_alias(kind) is int else None
+        known = CounterFormat.INT64 if self._codecs.has_int_values else None
         return Addition(by, codec.value_at, lambda total: as_bytes(codec.value_bytes(total), "value"), known)
 
     def value_of(self, data: bytes) -> V:
@@ -168,10 +167,8 @@ class View[K, V]:
         return keep
 
     def _patching(self, key: K, fields: Mapping[str, Any]) -> Change[V]:
-        from nokv.api.schema.patching import check_fields, patched
-
         self._check_can_read("patch")
-        check_fields(self._codecs.reads.paths.schema.value.type, fields)
+        patched = self._codecs.patcher.function_for(fields)
 
         def patch(stored: bytes, data: bytes | None) -> tuple[bytes, V]:
             if data is None:

@@ -13,6 +13,7 @@ from nokv.api.refusals import Refusals
 
 if TYPE_CHECKING:
     from nokv._ext.typed.kinds import Kind
+    from nokv.api.schema.patching import Patcher
     from nokv.api.schema.reading import FieldReads
     from nokv.api.zones import ZoneRule
 
@@ -29,6 +30,7 @@ class Codecs:
         self.kinds = key, value
         self._key_fields = key_fields or ()
         keys, values = key_codec(key), value_codec(value)
+        self.has_int_values = values.encoding == "int"
         self.known: Kind | None = None
         """The fields that the class of the values has. A put must keep all others that are stored."""
         if values.is_record:
@@ -72,6 +74,12 @@ class Codecs:
 
         key, value = self.kinds
         return FieldReads(Schema(key_layout(key), value_layout(value), self._key_fields), self.unguarded)
+
+    @functools.cached_property
+    def patcher(self) -> Patcher:
+        from nokv.api.schema.patching import Patcher
+
+        return Patcher(self.reads.paths.schema.value.type)
 
 
 _codecs_in_use: weakref.WeakValueDictionary[object, Codecs] = weakref.WeakValueDictionary()

@@ -203,6 +203,18 @@ class DirectoryMapping(StoredMapping):
         db, family = self._place()
         return cast("Notes", db._notebook.of("plain" if family is None else family.name))
 
+    def _modify[T](
+        self,
+        key: bytes | None,
+        change: Change[T],
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: bool | None = None,
+    ) -> T:
+        db, family = self._place()
+        return run(db, _modified, (key, change, ttl, ttl_ms, family), None, sync)
+
     def _for_class(self, known: Kind | None, version: int = 0) -> Family:
         """Return a twin whose puts keep the fields that the class `known` lacks, and that ends after this `version`."""
         db, family = self._place()
@@ -281,6 +293,11 @@ class DirectoryMapping(StoredMapping):
             txn.commit()
         finally:
             txn.rollback()
+
+
+def _modified[T](txn: Any, key: bytes | None, change: Change[T], ttl: Ttl, ttl_ms: int | None, family: Any) -> T:
+    result: T = txn._modify(key, change, ttl=ttl, ttl_ms=ttl_ms, family=family)
+    return result
 
 
 class Family(compiled.Family, DirectoryMapping):

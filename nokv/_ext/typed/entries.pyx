@@ -12,14 +12,16 @@ duplicate, so an entry with such a part is no claim. See docs/internals/formats/
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t
-from libc.string cimport memcmp
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memchr, memcmp
 
 from nokv._ext.typed.fields cimport AS_JSON, AS_PARTS, Column, FieldReader
 from nokv._ext.typed.kinds cimport STRING, Kind, enter, has_member, span_of, take_member
+from nokv._ext.typed.numbers cimport parse_integer
 from nokv._ext.typed.parts cimport NONE, Part, Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_raw, write_text
 from nokv._ext.typed.tokens cimport Members, Span, is_null, skip_printable
 
+from nokv._ext.typed import rows as row_codecs
 from nokv.errors import Corruption, Duplicate, UsageError
 
 cdef enum:
@@ -30,6 +32,7 @@ FIELDS_IN_INDEX_MAX = INDEX_FIELDS_MAX
 cdef tuple MISFITS = (ValueError, TypeError, OverflowError)
 cdef dict ROWS = {"keys": KEYS, "entries": ENTRIES, "pairs": PAIRS, "whole": WHOLE_ROWS}
 cdef list NO_ENTRIES = []
+cdef object encode_int = row_codecs.encode_int, encode_text = row_codecs.encode_text
 
 
 @cython.final
@@ -152,6 +155,12 @@ cdef class Keeper:
         self.kind, self.decode_value, self.is_covered, self.covering = kind, decode_value, is_covered, {}
         self.key_reader, self.encode_key, self.decode_key = key_reader, encode_key, decode_key
 
+    def copy(self):
+        """Return a keeper of the same declaration for another database, whose `notes_expiry` is false."""
+        return Keeper(self.name, self.declaration, indexes=self.indexes, kind=self.kind, decode_value=self.decode_value,
+                      key_reader=self.key_reader, encode_key=self.encode_key, decode_key=self.decode_key,
+                      is_covered=self.is_covered, refusal=self.refusal)
+
     cpdef check(self, bytes key, bytes value):
         """Raise UsageError unless this row fits the declaration."""
         try:
@@ -161,6 +170,8 @@ cdef class Keeper:
                 self.decode_value(value)
             if self.key_reader is None:
                 self.decode_key(key)
+                return
+            if spells_key(self, key, value):
                 return
             fields = self.key_reader.objects((key, value))
             if self.encode_key(fields[0] if len(fields) == 1 else fields) != key:
@@ -199,6 +210,27 @@ cdef class Keeper:
         return shown_key(self, key)
 
 
+cdef inline bint spells_key(Keeper keeper, bytes key, bytes value) except -1:
+    """Return True if the key is one int or one text, and its field evidently has that value. This makes no object."""
+    cdef Span field
+    cdef int64_t number = 0
+    cdef int at
+    if (keeper.encode_key is not encode_int and keeper.encode_key is not encode_text) or len(keeper.key_reader.columns) != 1:
+        return False
+    keeper.key_reader.locate(span_of(key), span_of(value), span_of(key), &field)
+    cdef const char* stored = PyBytes_AS_STRING(key)
+    if keeper.encode_key is encode_text:
+        if field.size != len(key) + 2 or len(key) == 0 or field.start[0] != c'"' or memchr(stored, c"\\", len(key)):
+            return False
+        return memcmp(field.start + 1, stored, len(key)) == 0
+    if len(key) != 8 or not parse_integer(field, &number):
+        return False
+    for at in range(8):
+        if <uint8_t>stored[at] != <uint8_t>((<uint64_t>number + (1ULL << 63)) >> (56 - 8 * at)):
+            return False
+    return True
+
+
 cdef str shown_key(Keeper keeper, bytes key):
     try:
         return f"{keeper.decode_key(key)!r:.200}"
@@ -220,11 +252,10 @@ cdef class Changes:
         cdef Kind known
         self.keeper, self.merge, self.writes = keeper, merge, []
         self.indexes = tuple([<IndexPlan?>plan for plan in indexes]) if indexes is not None else () if keeper is None else keeper.indexes
-        lacking = []
+        self.lacking = ()
         for known in classes or ():
             if known.is_behind if keeper is None else not keeper.is_covered_by(known):
-                lacking.append(known)
-        self.lacking = tuple(lacking)
+                self.lacking += (known,)
         self.needs_old = bool(self.indexes or self.lacking)
 
     cpdef bytes write(self, bytes key, bytes old, bytes new, expiry, bint has_new_expiry, bint is_reborn):

@@ -140,7 +140,7 @@ cdef class Kind:
         cdef Span whole = trimmed(span_of(data)), found = self.field_in(whole, number)
         cdef const char* start = PyBytes_AS_STRING(data)
         if found.start != NULL:
-            return b"".join((data[:found.start - start], value, data[found.start - start + found.size:]))
+            return start[:found.start - start] + value + start[found.start - start + found.size:len(data)]
         rest = data[whole.start - start + 1:].lstrip()
         return b"".join((b"{", self.names[number], value, b"" if rest.startswith(b"}") else b",", rest))
 

@@ -1,5 +1,6 @@
 """Encodes a declaration for the hidden family (docs/internals/formats/declarations.md). Pure."""
 
+import functools
 import json
 from binascii import crc32
 from typing import Any
@@ -35,6 +36,7 @@ def encode_declaration(declaration: Declaration) -> bytes:
     return body + crc32(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
+@functools.lru_cache(maxsize=64)
 def decode_declaration(data: bytes, family: str) -> Declaration:
     """Decode the declaration of `family`. Raise Corruption, or NotSupported for a newer format."""
     body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]

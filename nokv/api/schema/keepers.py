@@ -26,7 +26,8 @@ def load_keepers(rows: Iterable[tuple[bytes, bytes]]) -> dict[str, Keeper | None
     for key, data in rows:  # The declarations come first.
         name = key[1:].decode(errors="replace")
         if key.startswith(DECLARATIONS):
-            keepers[name] = stored_keeper(name, data)
+            shared = keeper_to_read(name, data)
+            keepers[name] = shared and shared.copy()
         elif key.startswith(EXPIRY_MARKS) and (keeper := keepers.get(name)) is not None:
             keeper.notes_expiry = True
     return keepers

@@ -10,7 +10,7 @@ from typing import Any
 from nokv._ext.typed.parts import Part, Parts
 from nokv.api.aliases import without_alias
 from nokv.api.codecs import Codec, key_codec, parts_of, tuple_items
-from nokv.api.schema.classes import ANY, bare, type_of
+from nokv.api.schema.classes import ANY, bare, known_fields, type_of
 from nokv.api.schema.model import SCALARS, Field, Layout, Type
 
 OPAQUE = Layout("opaque", ANY)
@@ -50,7 +50,10 @@ def value_layout(kind: Any) -> Layout:
     if kind is json:
         return Layout("json", ANY)
     is_array = getattr(getattr(kind, "__origin__", kind), "__module__", "") == "numpy"
-    return OPAQUE if is_array or (hasattr(kind, "dumps") and hasattr(kind, "loads")) else Layout("json", type_of(kind))
+    if is_array or (hasattr(kind, "dumps") and hasattr(kind, "loads")):
+        return OPAQUE
+    known = known_fields(kind)  # It is made once for each class.
+    return Layout("json", type_of(kind) if known is None else known.type)
 
 
 def _tuple_layout(kind: Any) -> Layout:

@@ -1,11 +1,25 @@
 """Changes some fields of a record, for `patch`. Pure."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from nokv.api.schema.model import Type
 from nokv.errors import UsageError
+
+
+class Patcher:
+    """Checks the arguments of `patch` for records of one type."""
+
+    def __init__(self, kind: Type) -> None:
+        self._kind = kind
+        self._own_names = frozenset(field.name for field in kind.fields)
+
+    def function_for(self, fields: Mapping[str, Any]) -> Callable[[Any, Mapping[str, Any]], Any]:
+        """Return the function that applies these fields to a record. Raise UsageError if one does not exist."""
+        if not self._own_names.issuperset(fields):
+            check_fields(self._kind, fields)
+        return patched
 
 
 def check_fields(kind: Type, fields: Mapping[str, Any]) -> None:

@@ -141,7 +141,9 @@ def _object(members: Iterable[str]) -> str:
 # -- from cells to objects --------------------------------------------------------------------------------------------
 def _matching(pattern: re.Pattern[str], text: str) -> str:
     if pattern.fullmatch(text) is None:
-        raise BadRow("", "write 1234.5: with a point, and without grouping the digits" if _GROUPED.fullmatch(text) else "")
+        raise BadRow(
+            "", "write 1234.5: with a point, and without grouping the digits" if _GROUPED.fullmatch(text) else ""
+        )
     return text
 
 

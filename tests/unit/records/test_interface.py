@@ -193,3 +193,32 @@ async def test_an_upgrade_converts_each_record_once_and_ends_the_old_version(sto
         await resolved(old.put("c", Old("c", 1)))
     with pytest.raises(nokv.SchemaMismatch, match="version 2"):
         await resolved(old.delete("a"))
+
+
+@pytest.mark.parametrize(
+    ("key", "stored_key", "field", "fits"),
+    [
+        (int, -5, b"-5", True),
+        (int, 5, b'"5"', True),
+        (int, 5, b"6", False),
+        (int, 5 + 2**32, b"5", False),
+        (str, "é", '"é"'.encode(), True),
+        (str, "a\nb", b'"a\\nb"', True),
+        (str, "a\\nb", b'"a\\nb"', False),
+        (str, "ab", b'"ac"', False),
+    ],
+)
+def test_a_key_is_compared_with_the_value_of_its_field(tmp_path, key, stored_key, field, fits):
+    @dataclass
+    class Row:
+        id: key
+
+    with nokv.open(tmp_path) as db:
+        view = db.declare("rows", key="id", value=Row)
+        pair = view.key_bytes(stored_key), b'{"id":%b}' % field
+        if fits:
+            view.raw.put(*pair)
+        else:
+            with pytest.raises(nokv.UsageError, match="own fields"):
+                view.raw.put(*pair)
+        assert list(view) == [stored_key] * fits
