@@ -4,16 +4,14 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from typing import Protocol, TypedDict, Unpack, overload
 
     from nokv.api.async_typed import AsyncTyped
-    from nokv.api.schema.model import Index
     from nokv.api.typed import Typed
     from nokv.api.typed_method import Untyped
 
     class DeclareOptions(TypedDict, total=False):
-        indexes: Mapping[str, str | Sequence[str] | Index] | None
+        indexes: Mapping[str, object] | None  # mypy infers no more for a dict with a text and an `Index`
         version: int
         upgrade: Mapping[int, Callable[[Any], Any]] | None
         progress: Callable[[int], object] | None

@@ -419,7 +419,7 @@ class _Work:
                 problems.append(str(error))
             if len(problems) == DUPLICATES_SHOWN:
                 break
-        hint = "correct those records, and declare the index again; the family is as before"
+        hint = "correct those records, and declare the index again; until then the family does not have it"
         return Duplicate("; ".join(problems) or str(first), index=first.index, hint=hint)
 
     @staticmethod
