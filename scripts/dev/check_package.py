@@ -110,14 +110,15 @@ def main() -> int:
         # The wheel has already tested the optimized build, which takes twice as long to compile.
         installed = install(python, top / "from-git", f"git+{clone.as_uri()}", CFLAGS="-O0")
         (elsewhere / "again").mkdir()
-        run(installed, "-c", program, cwd=elsewhere / "again")
+        run(installed, "-c", "import nokv; nokv.open('bytes').put(b'k', b'v')", cwd=elsewhere / "again")
         for command in ("nokv", "nokv-config", "nokv-etcd", "nokv-redis", "nokv-shell"):
             for flag in ("--version", "--help"):
                 run(installed.with_name(command), flag, cwd=elsewhere)
-        print("git address: the embedded example runs, and the commands answer without their extras")
+        print("git address: the library runs, and the commands answer without their extras")
         run(installed, "-m", "pip", "install", "--disable-pip-version-check", "nokv[server,shell]", cwd=elsewhere)
+        run(installed, "-c", program, cwd=elsewhere / "again")
         run(installed, "-m", "scripts.demo", cwd=elsewhere, **job | {"DEMO_DIR": str(elsewhere / "again" / "demo")})
-        print("git address: with its extras, the main job runs")
+        print("git address: with its extras, the embedded example and the main job run")
     return 0
 
 

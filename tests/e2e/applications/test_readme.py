@@ -78,5 +78,4 @@ def test_the_readme_runs(tmp_path: Path, environment: dict[str, str]) -> None:
     finally:
         subprocess.run(["nokv", "cluster", "down", "--dir", "c"], cwd=tmp_path, env=environment, capture_output=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Edsger" in done.stdout and "Donald" in done.stdout
-    assert "region-bootstrapped" in done.stdout
+    assert re.search(r'(?m)^2\s+\{"name":"Grace","city":"Oslo"\}', done.stdout), done.stdout
