@@ -16,15 +16,25 @@ from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange, Keeper
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.hidden import DECLARATIONS, OWN_ROWS, RECORDS_FAMILY, declaration_key
 from nokv.api.schema.keepers import check_version, keeper_to_read, load_keepers, other_version, plan_to_read
+from nokv.api.schema.model import State
 from nokv.engine.own_entries import OwnEntries, missing_keys, page_rows, page_size
 from nokv.errors import Conflict, NotFound, PreconditionFailed
 
 
-def install_keepers(db: Any, store: Any, families: dict[str, int]) -> None:
-    """Give `db` the keepers of the declarations that `store` has now, and end the handles of earlier versions."""
+def install_keepers(
+    db: Any, store: Any, families: dict[str, int], announce_drops: Callable[[object], None] | None = None
+) -> None:
+    """Give `db` the keepers of the declarations that `store` has now, and end the handles of earlier versions.
+
+    Before that, `announce_drops` gets those that have dropped an index from which other processes may still answer."""
     hidden = families[RECORDS_FAMILY]
     with Snapshot(store) as snapshot:
         keepers = load_keepers(SnapshotFamily(snapshot, RECORDS_FAMILY, hidden).scan(DECLARATIONS, OWN_ROWS))
+    if announce_drops is not None:
+        stored = {name: keeper.declaration for name, keeper in keepers.items() if keeper and keeper.declaration}
+        unannounced = {name: each for name, each in stored.items() if each.announced < each.revision}
+        if drops := {name: each for name, each in unannounced.items() if each.indexes_in(State.DROPPED)}:
+            announce_drops(drops)
     by_id = {families[name]: keeper for name, keeper in keepers.items() if keeper is not None and name in families}
     for handle in list(db._family_handles.values()):  # first, so that none of them writes under the new keepers
         _end_if_upgraded(handle, keepers.get(handle.name))

@@ -146,6 +146,7 @@ class SharedDB(SharedCore, DB):
         self._family_handles = weakref.WeakValueDictionary()
         self._claims = SharedClaims()
         self._families: dict[str, int] = {}
+        self._announced_drops: object = None
         self._family_id = partial(_family_id, weakref.ref(self))
         self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
         self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
@@ -273,11 +274,20 @@ class SharedDB(SharedCore, DB):
                 if RECORDS_FAMILY in families and caught_up_after == names:
                     from nokv.engine.declarations import install_keepers
 
-                    install_keepers(self, tail, families)
+                    install_keepers(self, tail, families, self._announce_drops)
                 if RECORDS_FAMILY not in families or caught_up_after == names:
                     self._names = names
                     return
             tail, caught_up_after = self._fresh(), names  # This may wait for the maintainer, so the mutex is free.
+
+    def _announce_drops(self, drops: object) -> None:
+        """Make the other members stop reading the indexes that this one is about to stop keeping.
+
+        The process that has dropped them does so too, but it may be slow or dead."""
+        if drops != self._announced_drops:
+            self._announced_drops = drops
+            assert self._page is not None
+            self._page.count(Word.NAMES)
 
     def _see_declarations(self) -> None:
         self._read_families()
