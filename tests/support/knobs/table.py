@@ -340,5 +340,15 @@ ETCD: Table = {
     "gateways.etcd.services.long_reads.SLICE_COST": (1, 3),
 }
 
+DECLARED: Table = {
+    "api.schema.numbers.BLOCK_MAX": (1, 3),
+    "api.schema.numbers.USED_PER_RESERVED": (1,),
+    "api.schema.procedures.FETCHED_ROWS": (1, 3),
+    "api.schema.procedures.STEP_BYTES_MAX": (1, 400),
+    "api.schema.procedures.STEP_ROWS_MAX": (1, 5),
+    "engine.own_entries.PAGE_ROWS_FIRST": (1, 2),
+    "engine.own_entries.PAGE_ROWS_MAX": (2, 5),
+}
+
 CLUSTER = ENGINE | CLIENT | CLIENT_TIMES | RAFT_LOG | STORE | CONTROL
-KNOBS = CLUSTER | SHARED | CACHE | REDIS | ETCD
+KNOBS = CLUSTER | SHARED | DECLARED | CACHE | REDIS | ETCD
