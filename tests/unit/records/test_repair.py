@@ -1,11 +1,15 @@
 """After a repair, an index agrees with the records that are left, or does not answer."""
 
+import random
+import shutil
+
 import pytest
 
 import nokv
 from nokv._ext.typed.rows import encode_int
 from nokv.admin.promotion.families import rename_family
 from nokv.api.hidden import RECORDS_FAMILY, declaration_key
+from nokv.api.schema.checking import check_indexes
 from nokv.api.schema.driving import finish
 from nokv.api.schema.procedures import read_declaration
 from nokv.engine.manifest.edit import RECORDS_VERSION, encode_edit
@@ -13,6 +17,7 @@ from nokv.engine.manifest.log import read_manifest
 from nokv.engine.tools.dry_run import dry_run_repair
 from nokv.engine.tools.repair import repair_files
 from nokv.env.files import OsFiles
+from tests.counts import count
 from tests.support.declared import PEOPLE, Person, assert_carried, assert_sound, declare_people, fill, person
 
 
@@ -133,3 +138,32 @@ def test_the_hidden_family_is_recognised_without_the_manifest(path):
         assert db.families().keys() == {"plain", "people"}
         declare_people(db)
         assert_carried(db)
+
+
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", range(count(3, 60, 3000)))
+def test_after_any_damage_each_complete_index_agrees_with_its_records(memory_path, path, seed):
+    rng = random.Random(seed)
+    options = {"block_bytes": 256, "value_file_threshold": rng.choice([60, 1 << 16]), "l0_files_trigger": 100}
+    with nokv.open(memory_path / "live", l0_files_slow=200, **options) as db:
+        people = fill(db)
+        for _ in range(4):
+            rng.choice([db.flush, db.flush, db.compact])()
+            for number in rng.sample(range(1, 2 * PEOPLE), 10):
+                people.put(number, Person(number, f"person {number}", rng.choice("xyz"), rng.sample("abc", 2)))
+                people.delete(rng.randrange(2 * PEOPLE))
+        db.sync()
+        shutil.copytree(db.path, path)
+
+    files = sorted(file for pattern in ("*.sst", "*.val", "MANIFEST-*", "wal/*.wal") for file in path.glob(pattern))
+    for file in rng.sample(files, 2):
+        data = bytearray(file.read_bytes())
+        data[rng.randrange(len(data.rstrip(b"\0")) or 1)] ^= 0x55
+        file.write_bytes(data)
+    nokv.repair(path)
+    assert nokv.check(path).healthy
+    with nokv.open(path) as db:
+        if "people" in db.families():
+            assert finish(check_indexes(db, "people")) == []
+        declare_people(db)
+        assert_sound(db)
