@@ -55,6 +55,7 @@ ARGUMENTS = {
     "sql": "--records 5000 --rounds 1",
     "startup": "--runs 1",
     "steady": "--scale 0.01 --rounds 1",
+    "summaries": "--records 3000 --calls 10 --rounds 1",
     "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",
     "training_set": "--mb 10 --rounds 1 --directory {scratch}",
     "watch": "--rounds 1 --puts 3",

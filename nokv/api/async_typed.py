@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         TouchOptions,
         WriteOptions,
     )
-    from nokv.api.schema.reading import Names
+    from nokv.api.schema.reading import Names, SummaryPlan
 
 
 class _CollectsWrites(Protocol):
@@ -119,6 +119,14 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
     ) -> DecodedScan[Any]:
         decode = self._item_decoder(fields, options)
         return self._scan_of(self._codec.range(start, end, prefix, after), decode, options)
+
+    async def _ask_stores(
+        self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]
+    ) -> Any:
+        if not hasattr(self.raw, "_summarize"):
+            return None
+        wanted = await self._checked_range(start, end, prefix, options)
+        return await self.raw._summarize(plan, wanted.start, wanted.end, wanted.prefix, **options)
 
     def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
         return self._scan_of(self._codec.range(start, end, prefix), None, {**options, "values": records})

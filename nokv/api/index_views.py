@@ -18,10 +18,11 @@ from nokv.api.questions import AsyncQuestions, Questions
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.fields import Summary
     from nokv.api.options import ScanOptions
     from nokv.api.questions import RowSource
     from nokv.api.schema.indexes import Asked, IndexCodec
-    from nokv.api.schema.reading import FieldReads, Names
+    from nokv.api.schema.reading import FieldReads, Names, SummaryPlan
     from nokv.api.view import View
 
 
@@ -81,6 +82,14 @@ class _IndexView[K, V]:
 
 class IndexView[K, V](_IndexView[K, V], Questions):
     """The records of a family in the order of an index. Entries and records come from one snapshot."""
+
+    def _ask_stores(self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]) -> Any:
+        if not hasattr(self._raw, "_summarize_index"):
+            return None
+        query, timed_bounds = self._index.query(start, end, prefix, None, False, None, "entries")
+        if timed_bounds is not None and (check := self._index.zone_check(self._raw, timed_bounds, options)):
+            check.run()
+        return self._raw._summarize_index(plan, query, **options)
 
     @overload
     def scan(
@@ -183,6 +192,9 @@ class IndexView[K, V](_IndexView[K, V], Questions):
 
     def count(self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
+        if hasattr(self._raw, "_summarize_index"):
+            total: Summary = self.summary(start=start, end=end, prefix=prefix, **options)
+            return total.count
         asked = self._index.query(start, end, prefix, None, False, None, "entries")
         return count_rows(self._blocking_scan(asked, options, self._raw))
 
@@ -220,6 +232,16 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
             lambda reader: (self._index.zone_check(reader, timed_bounds, options), reader._scan_index(query, **options))
         )
         return DecodedScan(scan, decode, check)
+
+    async def _ask_stores(
+        self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]
+    ) -> Any:
+        if not hasattr(self._raw, "_summarize_index"):
+            return None
+        query, timed_bounds = self._index.query(start, end, prefix, None, False, None, "entries")
+        if timed_bounds is not None and (check := self._index.zone_check(self._raw, timed_bounds, options)):
+            await check.run_async()
+        return await self._raw._summarize_index(plan, query, **options)
 
     def _stored_rows(
         self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]
@@ -329,6 +351,9 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
         self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]
     ) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
+        if hasattr(self._raw, "_summarize_index"):
+            total: Summary = await self.summary(start=start, end=end, prefix=prefix, **options)
+            return total.count
         if isinstance(self._raw, BlockingTwin):
             source = self._row_source(start, end, prefix, False, options)
             return await self._raw._read_blocking(lambda handle, is_cancelled: count_rows(source(handle), is_cancelled))

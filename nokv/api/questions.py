@@ -67,6 +67,10 @@ class Questions(_Asked):
     def _stored_rows(self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]) -> Any:
         return self._row_source(start, end, prefix, records, options)(self._raw)
 
+    def _ask_stores(self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]) -> Any:
+        """Return the Summarizer that the stores of a cluster have filled, or None if the handle has no such stores."""
+        raise NotImplementedError
+
     @overload
     def summary(
         self,
@@ -105,6 +109,8 @@ class Questions(_Asked):
         With `by`, which is one field or a tuple, return a dict with a summary for each group, in the order of the
         groups."""
         plan = self._field_reads().summary(field, by)
+        if plan.source is not None and (filled := self._ask_stores(plan, start, end, prefix, options)) is not None:
+            return plan.result(filled)
         return summarized(plan, self._row_source(start, end, prefix, plan.reads_records, options), self._raw)
 
     def columns(
@@ -129,6 +135,12 @@ class AsyncQuestions(_Asked):
         self, start: Any, end: Any, prefix: Any, records: bool, options: Mapping[str, Any]
     ) -> DecodedScan[Any]:
         """Begin a scan of rows for the compiled reader, which need not have the `records`."""
+        raise NotImplementedError
+
+    async def _ask_stores(
+        self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]
+    ) -> Any:
+        """Return the Summarizer that the stores of a cluster have filled, or None if the handle has no such stores."""
         raise NotImplementedError
 
     @overload
@@ -172,6 +184,11 @@ class AsyncQuestions(_Asked):
         if isinstance(self._raw, BlockingTwin):
             source = self._row_source(start, end, prefix, plan.reads_records, options)
             return await self._raw._read_blocking(partial(summarized, plan, source))
+        if (
+            plan.source is not None
+            and (filled := await self._ask_stores(plan, start, end, prefix, options)) is not None
+        ):
+            return plan.result(filled)
         summarizer = plan.begin()
         scan = self._stored_rows(start, end, prefix, plan.reads_records, options)
         while page := await scan._next_page():

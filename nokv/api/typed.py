@@ -32,7 +32,7 @@ if TYPE_CHECKING:
         TouchOptions,
         WriteOptions,
     )
-    from nokv.api.schema.reading import Names
+    from nokv.api.schema.reading import Names, SummaryPlan
 
 
 def _restored(make_view: Callable[..., Typed[Any, Any]], *kinds: Any) -> Typed[Any, Any]:
@@ -132,6 +132,12 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         decode = self._item_decoder(fields, options)
         found = self._blocking_scan(self._codec.range(start, end, prefix, after), options, self.raw)
         return WrappedScan(iter(found), found, decode)
+
+    def _ask_stores(self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]) -> Any:
+        if not hasattr(self.raw, "_summarize"):
+            return None
+        wanted = self._checked_range(start, end, prefix, options)
+        return self.raw._summarize(plan, wanted.start, wanted.end, wanted.prefix, **options)
 
     def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None

@@ -57,10 +57,20 @@ class Scan(NamedTuple):
     follower: bool = False
     notes_expiry: bool = False
     """If True, a page is a `LastingPairs` if the server has said that none of its values expires."""
+    question: bytes | None = None
+    """If set, a server may answer with a `SummarizedPage` (nokv/cluster/mvcc/summaries.py)."""
 
 
 class LastingPairs(list[Pair]):
     """A page in which no value has a time to live."""
+
+
+class SummarizedPage(list[Pair]):
+    """A page without pairs, for which a store has sent a `part` of a summary. They are those of the scan `covered`."""
+
+    def __init__(self, part: bytes, covered: Scan) -> None:
+        self.part = part
+        self.covered = covered
 
 
 class Commit(NamedTuple):

@@ -221,6 +221,9 @@ class BlockingReads(Wrapper, ReadMapping):
     def _scan_index(self, query: IndexQuery, **options: Any) -> WrappedScan[Any]:
         return self._scan(lambda: self._inner._scan_index(query, **options), options)
 
+    _summarize = blocking(AsyncReads._summarize)
+    _summarize_index = blocking(AsyncReads._summarize_index)
+
     def iterator(
         self,
         start: Buffer | None = None,

@@ -438,13 +438,15 @@ class ClusterBackend(Backend):
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
-        if len(pairs) == 1:
-            key, value = pairs[0]
-            if len(key) + len(value) <= SMALL_BYTES_MAX:
-                value_ttl_ms = 0 if ttl_ms is None else expiry_after(0, ttl_ms)
-                if await self._put_by_value(pairs, value_ttl_ms, deadline):
-                    return
-        await super().put_expiring(pairs, ttl_ms, deadline)
+        if len(pairs) != 1 or not await self.put_one_by_value(pairs[0], ttl_ms, deadline):
+            await super().put_expiring(pairs, ttl_ms, deadline)
+
+    async def put_one_by_value(self, pair: Pair, ttl_ms: int | None, deadline: float, declared_ts: int = 0) -> bool:
+        """Try once to put a pair without a new timestamp. Return False if it is large, and after a conflict."""
+        key, value = pair
+        if len(key) + len(value) > SMALL_BYTES_MAX:
+            return False
+        return await self._put_by_value([pair], 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline, declared_ts)
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
@@ -454,11 +456,12 @@ class ClusterBackend(Backend):
                 return
         await super().put_in_transaction(pairs, ttl_ms, deadline)
 
-    async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float) -> bool:
+    async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float, declared_ts: int = 0) -> bool:
         """Try once to commit the pairs without a new timestamp. Return False after a conflict."""
         hold, began_s = await self.oracle.commit_id(deadline)
+        commit = Commit(pairs, {}, hold, began_s, has_read=False, values={}, ttl_ms=ttl_ms, declared_ts=declared_ts)
         try:
-            await self.commit(Commit(pairs, {}, hold, began_s, has_read=False, values={}, ttl_ms=ttl_ms), deadline)
+            await self.commit(commit, deadline)
         except Conflict:
             self.stats["retries"] += 1
             return False
@@ -469,7 +472,7 @@ class ClusterBackend(Backend):
         return call.result if call is not None and await self.batcher.attempt(call) else None
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
-        low, high, reverse, limit, _, follower, _ = scan
+        low, high, reverse, limit, _, follower, _, _ = scan
         # 1. Give up unless one answer of one region is likely to be the whole result. A forward scan with a small limit
         # may try a range that goes beyond its region, because it usually reaches its limit before the border.
         has_small_limit = limit is not None and limit <= TOGETHER_KEYS_MAX

@@ -6,13 +6,14 @@ instead, whose commit does the rest (txn/keeping.py). A client learns that a fam
 write.
 """
 
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.client.arguments import Write
 from nokv.client.backend import Backend, Pair
-from nokv.errors import Conflict, NotFound
+from nokv.errors import Conflict, NotFound, SchemaMismatch, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.types import Timeout
@@ -76,8 +77,25 @@ class FamilyWrites:
         await self.either(partial(self._backend.write, writes, deadline), partial(self._commit, writes, None, deadline))
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+        if len(pairs) == 1 and self._is_governed() and await self._put_alone(pairs[0], ttl_ms, deadline):
+            return
         plainly = partial(self._backend.put_expiring, pairs, ttl_ms, deadline)
         await self.either(plainly, partial(self._commit, pairs, ttl_ms, deadline))
+
+    async def _put_alone(self, pair: Pair, ttl_ms: int | None, deadline: float) -> bool:
+        """Try to put a record that needs no stored value, without the timestamp that a transaction takes for a time to
+        live. Return False, and write nothing, if anything stands against that. A transaction then finds the reason."""
+        from nokv.client.declarations import Declarations
+
+        backend: ClusterBackend = self._backend  # type: ignore[assignment]  # Only a cluster has declarations.
+        declarations, handle, (key, value) = Declarations.of(backend), self._handle, pair
+        known = declarations.known
+        keeper = known.keepers.get(handle._space.id)
+        with contextlib.suppress(NotFound, SchemaMismatch, UsageError):
+            declarations.check_known(handle._space, handle._version)
+            if keeper is not None and keeper.admits(handle._space.unwrap(key), value, handle._known):
+                return await backend.put_one_by_value(pair, ttl_ms, deadline, known.timestamp)
+        return False
 
     async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         plainly = partial(self._backend.put_whole, pairs, ttl_ms, deadline)

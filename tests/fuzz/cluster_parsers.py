@@ -74,6 +74,7 @@ from tests.fuzz import (
     http2_parsers,
     redis_parsers,
     references,
+    summary_parsers,
 )
 from tests.fuzz.imported_rows import imported_csv, imported_json
 from tests.fuzz.rdb_parser import rdb
@@ -605,6 +606,9 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "http2_headers": http2_parsers.header_blocks,
     "etcd_snapshot": etcd_files.snapshots,
     "etcd_json": etcd_files.json_requests,
+    "summary_question": summary_parsers.questions,
+    "summary_group": summary_parsers.groups,
+    "summary_part": summary_parsers.parts,
     "claim": claim_parsers.messages,
     "claim_table": claim_parsers.tables,
     "family_catalog": family_parsers.catalogs,

@@ -24,6 +24,9 @@ cdef extern from "Python.h":
 VALUE_MAX = VALUE_BYTES_MAX
 WRITE_KEY_MAX = WRITE_KEY_BYTES_MAX
 
+cdef enum:
+    SCAN_ASKS = 64                      # a flag of a scan, which a question follows (nokv/cluster/mvcc/summaries.py)
+
 
 cdef class Packer:
     def __dealloc__(self):
@@ -240,8 +243,10 @@ def pack_scan(bytes start not None, bytes end not None, uint64_t limit, *, bint 
     return pack_reads([(start, end, limit, SCAN_LOCKS if locks else flags)])
 
 
-def pack_reads(commands not None):
-    """Pack a group of reads. Each command is a key to get, or (start, end, limit, flags) to scan."""
+def pack_reads(commands not None, bytes question=None):
+    """Pack a group of reads. Each command is a key to get, or (start, end, limit, flags) to scan.
+
+    A group has a `question` exactly if it is a single scan with the flag SCAN_ASKS."""
     cdef Packer packer = new_packer(GROUP_READS)
     cdef bytes key, start, end
     _check_count(len(commands))
@@ -261,6 +266,8 @@ def pack_reads(commands not None):
         packer.varint(limit)
         pack_bytes(packer, start)
         pack_bytes(packer, end)
+    if question is not None:
+        pack_bytes(packer, question)
     return packer.seal()
 
 
@@ -329,6 +336,18 @@ def unpack_reads(bytes group not None, bytes start not None, bytes end not None)
 
     Raises UsageError if the group is malformed, and KeyNotInRegion if a key or a whole scan is outside the range.
     """
+    return read_group(group, start, end, None)
+
+
+def question_of(bytes group not None):
+    """Return the question of a group whose scan has the flag SCAN_ASKS."""
+    cdef list questions = []
+    read_group(group, b"", b"", questions)
+    (question,) = questions
+    return question
+
+
+cdef tuple read_group(bytes group, bytes start, bytes end, list questions):
     cdef Reader r
     cdef uint8_t kind = 0, command = 0, flags = 0
     cdef uint64_t count = 0, limit = 0, i
@@ -355,9 +374,14 @@ def unpack_reads(bytes group not None, bytes start not None, bytes end not None)
             if not (read_byte(&r, &flags) and read_varint(&r, &limit) and read_bytes(&r, &key, &key_size)
                     and read_bytes(&r, &stop, &stop_size)) or key_size > KEY_BYTES_MAX or stop_size > KEY_BYTES_MAX:
                 raise _malformed("reads")
-            if flags & ~(SCAN_REVERSE | SCAN_KEYS_ONLY | SCAN_VERSIONS | SCAN_LOCKS | SCAN_FAMILIES | SCAN_CHANGES):
+            if flags & ~(SCAN_REVERSE | SCAN_KEYS_ONLY | SCAN_VERSIONS | SCAN_LOCKS | SCAN_FAMILIES | SCAN_CHANGES | SCAN_ASKS):
                 raise _malformed("reads")
             low, high = key[:key_size], stop[:stop_size]
+            if flags & SCAN_ASKS:
+                if count != 1 or flags & ~(SCAN_ASKS | SCAN_KEYS_ONLY | SCAN_FAMILIES) or not read_bytes(&r, &key, &key_size):
+                    raise _malformed("reads")
+                if questions is not None:
+                    questions.append(key[:key_size])
             # An empty or reversed scan is not refused for lying below the range, because it reads no key there.
             if (end and low >= end) or (high and high <= start and high > low):
                 raise KeyNotInRegion("the scan does not touch the region's range")

@@ -332,6 +332,27 @@ cdef class Summary:
     def __reduce__(self):
         return restored_summary, (self.count, self.value_count, self.sum, self.min, self.max)
 
+    def _part(self):
+        """Return the arguments with which `_add_part` continues another summary with the rows of this one."""
+        exact = self.small_sum if self.other_sum is None else self.other_sum + self.small_sum
+        real_sum = self.real_sum if self.has_floats else None
+        return self.count, self.value_count, self.min, self.max, None if self.has_others else exact, real_sum, self.lost
+
+    def _add_part(self, Py_ssize_t count, Py_ssize_t value_count, least, greatest, exact, real_sum, double lost):
+        if value_count and self.value_count:
+            self.min, self.max = min(self.min, least), max(self.max, greatest)
+        elif value_count:
+            self.min, self.max = least, greatest
+        self.count += count
+        self.value_count += value_count
+        if exact is None:
+            self.has_others = True
+        else:
+            self.other_sum = exact if self.other_sum is None else self.other_sum + exact
+        if real_sum is not None:
+            self.add_float(real_sum)
+            self.lost += lost
+
     def _values(self):
         return self.count, self.sum, self.min, self.max, self.mean
 

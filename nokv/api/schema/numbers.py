@@ -15,7 +15,8 @@ from nokv.api.schema.driving import finish, listed, resolved
 
 BLOCK_MAX = 1024
 USED_PER_RESERVED = 8
-"""A block has one number for this many that the process has used."""
+"""A block has one number for this many that the process has used. On a cluster, where reserving takes two requests,
+it has one for each."""
 
 
 class Numbers:
@@ -28,6 +29,7 @@ class Numbers:
         self._blocks: deque[Iterator[int]] = deque()
         self._pid = os.getpid()
         self._used = 0
+        self._used_per_reserved = 1 if getattr(db, "mode", "") == "cluster" else USED_PER_RESERVED
         self._given = 0  # the highest key that the program has chosen itself
         self.reserved = 0
         """The counter is known to have at least this value."""
@@ -66,7 +68,7 @@ class Numbers:
 
     async def _reserve(self) -> None:
         self._hidden = self._hidden or await resolved(self._db.family(RECORDS_FAMILY))
-        key, size = counter_key(self._family.name), min(1 + self._used // USED_PER_RESERVED, BLOCK_MAX)
+        key, size = counter_key(self._family.name), min(1 + self._used // self._used_per_reserved, BLOCK_MAX)
         last_keys = await listed(self._family.scan(reverse=True, limit=1, values=False))
         floor = max(self._given, *map(decode_int, last_keys), 0)
         top = await resolved(self._hidden.increment(key, size))

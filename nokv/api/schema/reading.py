@@ -22,6 +22,18 @@ PREPARED_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
+class SummarySource:
+    """A summary that needs none of the program's classes, so that the stores of a cluster can compute it. `enums` has
+    the class of each field in `by` that is an enum, and None for the others."""
+
+    schema: Schema
+    index: Definition | None
+    field: str | None
+    by: tuple[str, ...]
+    enums: tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SummaryPlan:
     """One kind of call of `summary`. It needs no records unless `reads_records` is true."""
 
@@ -30,6 +42,7 @@ class SummaryPlan:
     """The number of fields in `by`, or None without that."""
     is_tuple: bool
     reads_records: bool
+    source: SummarySource | None
 
     def begin(self) -> Summarizer:
         return Summarizer(self.reader, self.group_count or 0)
@@ -120,7 +133,23 @@ class FieldReads:
                 )
         reads_records = any(place.source == "value" for place in places)
         reader = self._reader(places, has_entries=not reads_records)
-        return SummaryPlan(reader, None if by is None else len(names), not isinstance(by, str), reads_records)
+        source = self._source(field, names, places, reads_records=reads_records)
+        return SummaryPlan(reader, None if by is None else len(names), not isinstance(by, str), reads_records, source)
+
+    def _source(
+        self, field: str | None, by: list[str], places: list[Place], *, reads_records: bool
+    ) -> SummarySource | None:
+        """Return None if a summary needs the program's classes, or the records behind the entries of an index."""
+        if reads_records and (self._runs_code or self._index is not None):
+            return None
+        for place in places:
+            is_opaque = place.source == "key" and self.paths.schema.key.form == "opaque"
+            if is_opaque or place.type.name not in SCALARS or place.item_path:
+                return None
+        enums = [place.type.traits.origin if self._codec is not None else None for place in places]
+        if any(enums[len(by) :]):  # The members have their own order.
+            return None
+        return SummarySource(self.paths.schema, self._index, field, tuple(by), tuple(enums[: len(by)]))
 
     def _stored_near(self, name: str) -> Place:
         """Return the place of a field in the entries or in the key, if they have it, so that no record need be read."""

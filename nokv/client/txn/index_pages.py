@@ -1,19 +1,26 @@
 """Fetches the rows of an index, a page at a time: first the entries, and then their records, at one timestamp.
 
-The index may have been dropped or built again since the client has read its declaration. So the first request for
-records also reads the declaration at that timestamp, and no row is handed out before it has been checked.
+The index may have been dropped or built again since the client has read its declaration. So the declaration is read at
+that timestamp too, beside the first entries, and no row is handed out before it has been checked.
+
+A timestamp, the entries and their records would be three requests in a row. So while the client waits for the
+timestamp, it reads the newest entries as a guess. It then asks for their records together with the entries, all at the
+timestamp, and needs a third request only for a record that has entered the page in between.
 """
 
-from collections.abc import Callable, Coroutine, Iterator
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
 from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange
+from nokv._ext.typed.fields import Summarizer
 from nokv.api.hidden import declaration_key
 from nokv.api.schema.keepers import keeper_to_read, plan_to_read
+from nokv.api.schema.reading import SummaryPlan
 from nokv.api.types import Timeout
-from nokv.client.backend import Backend, Scan
+from nokv.client.backend import Backend, Pair, Scan
 from nokv.client.declarations import Declarations
 from nokv.client.hold import Hold
 from nokv.client.readset import RangeRead, ReadSet
@@ -72,18 +79,15 @@ class IndexPages:
         """Fetch the next page. After an error or a cancellation, another call continues at the same entry."""
         if self._point is None or self._page is not None:
             return
-        hold = await self._point.hold()
+        point, read, declarations = self._point, self._read, Declarations.of(self._backend)
         await self.deadlines.on_loop()
-        read, declarations = self._read, Declarations.of(self._backend)
-        deadline = self.deadlines.deadline(read.timeout_s)
         if self._walk is None:
-            hidden = await declarations.hidden(deadline)
-            if hidden is None:
-                plan_to_read(None, read.space.name, read.query.plan)  # This raises.
-            assert hidden is not None
-            keeper = declarations.known.keepers.get(read.space.id)
-            likely = (keeper and keeper.find(read.query.plan)) or read.query.plan
-            self._walk = _Walk(self._backend, read, hidden, likely)
+            self._walk = _Walk(self._backend, read, *await _likely_place(declarations, read, self._deadline()))
+        if point.known is None:
+            hold, _ = await _together(point.hold(), self._walk.guess(self._deadline()))
+        else:
+            hold = await point.hold()
+        deadline = self._deadline()
         page = await self._walk.next_rows(hold, deadline)
         if isinstance(page, IndexPlan):
             await declarations.reload(deadline)
@@ -93,6 +97,56 @@ class IndexPages:
             self._page = page
             if self._walk.has_ended:
                 self._point = None
+
+    def _deadline(self) -> float:
+        return self.deadlines.deadline(self._read.timeout_s)
+
+
+async def summarize_index(backend: Backend, read: IndexRead, summary: SummaryPlan, point: ReadPoint) -> Summarizer:
+    """Summarize the entries that `read` finds at `point`."""
+    from nokv.client.txn.tallies import Tally
+
+    hold, query, deadlines = await point.hold(), read.query, backend.deadlines
+    await deadlines.on_loop()
+    hidden, plan = await _likely_place(Declarations.of(backend), read, deadlines.deadline(read.timeout_s))
+    row = hidden.wrap(declaration_key(read.space.name))
+    while True:
+        wanted = IndexRange(plan, query)
+        tally = Tally(summary, hidden, len(plan.prefix), (query.first, query.last) if plan.is_unique else None)
+        scan = Scan(hidden.wrap(wanted.low), hidden.wrap(wanted.high), values=plan.is_unique, follower=read.follower)
+        (data,), _ = await _together(
+            backend.read_keys([row], hold.timestamp, deadlines.deadline(read.timeout_s), read.follower),
+            tally.add_scan(backend, scan, hold, read.timeout_s),
+        )
+        if (plan := _stored_plan(read, data)).prefix == wanted.plan.prefix:
+            return tally.summarizer
+        await Declarations.of(backend).reload(deadlines.deadline(read.timeout_s))
+
+
+async def _likely_place(declarations: Declarations, read: IndexRead, deadline: float) -> tuple[Keyspace, IndexPlan]:
+    """Return the hidden family, and the plan that the index has as far as the client knows."""
+    hidden = await declarations.hidden(deadline)
+    if hidden is None:
+        _stored_plan(read, None)  # This raises.
+    assert hidden is not None
+    keeper = declarations.known.keepers.get(read.space.id)
+    return hidden, (keeper and keeper.find(read.query.plan)) or read.query.plan
+
+
+def _stored_plan(read: IndexRead, declaration: bytes | None) -> IndexPlan:
+    """Return the plan of the index in a stored declaration. Raise unless it can answer."""
+    keeper = None if declaration is None else keeper_to_read(read.space.name, declaration)
+    return plan_to_read(keeper, read.space.name, read.query.plan, read.version)
+
+
+async def _together[A, B](first: Awaitable[A], second: Coroutine[Any, Any, B]) -> tuple[A, B]:
+    """Await both at once. An error of the first counts, and ends the second."""
+    task = asyncio.ensure_future(second)
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Its error may be of no concern.
+    try:
+        return await first, await task
+    finally:
+        task.cancel()
 
 
 class _Walk:
@@ -106,6 +160,7 @@ class _Walk:
         self._wanted = wanted = IndexRange(plan, read.query)
         self._own = None if read.own is None else read.own()
         self._is_checked = False
+        self._guessed: list[bytes] = []  # the raw keys of the records that the first page probably has
         self._size = 0  # the number of entries that the last request has asked for
         low, high = hidden.wrap(wanted.low), hidden.wrap(wanted.high)
         self._left = Scan(low, high, read.query.reverse, values=plan.is_unique, follower=read.follower)
@@ -114,28 +169,49 @@ class _Walk:
             read.reads.ranges.append(self._record)
         self._entries: tuple[list[bytes], list[bytes | None] | None] | None = None  # they wait for their records
 
+    async def guess(self, deadline: float) -> None:
+        """Note the keys of the newest entries of the first page, if one request can tell them."""
+        wanted = self._wanted
+        if wanted.needs_records and wanted.left and self._left.low < self._left.high:
+            pairs = await self._backend.scan_newest(self._left._replace(limit=page_size(wanted, 0)), deadline)
+            self._guessed = self._read.space.wrap_keys(wanted.keys(self._entries_of(pairs or [])))
+
     async def next_rows(self, hold: Hold, deadline: float) -> list[Any] | IndexPlan:
         """Return the next rows, or the plan with which to begin again if the index is stored under another prefix."""
         read, wanted = self._read, self._wanted
-        if self._entries is None:
-            self._entries = await self._next_entries(hold)
-        entries, own_records = self._entries
-        keys = read.space.wrap_keys(missing_keys(wanted, entries, own_records))
-        asked = keys if self._is_checked else [*keys, self.hidden.wrap(declaration_key(read.space.name))]
-        values = await self._backend.read_keys(asked, hold.timestamp, deadline, read.follower) if asked else []
-        if not self._is_checked:
-            data = values.pop()
-            keeper = None if data is None else keeper_to_read(read.space.name, data)
-            plan = plan_to_read(keeper, read.space.name, read.query.plan, read.version)
-            if plan.prefix != wanted.plan.prefix:
+        records: dict[bytes, bytes | None] = {}
+        if self._is_checked:
+            await self._load_entries(hold)
+        else:
+            row = self.hidden.wrap(declaration_key(read.space.name))
+            _, records = await _together(self._load_entries(hold), self._values([row, *self._guessed], hold, deadline))
+            if (plan := _stored_plan(read, records[row])).prefix != wanted.plan.prefix:
                 return plan
             self._is_checked = True
+
+        assert self._entries is not None
+        entries, own_records = self._entries
+        keys = read.space.wrap_keys(missing_keys(wanted, entries, own_records))
+        if missing := [key for key in keys if key not in records]:
+            records |= await self._values(missing, hold, deadline)
+        values = [records[key] for key in keys]
         if read.reads is not None:
             read.reads.values.update(zip(keys, values, strict=True))
         self._entries = None
         return page_rows(wanted, entries, own_records, values)
 
-    async def _next_entries(self, hold: Hold) -> tuple[list[bytes], list[bytes | None] | None]:
+    async def _values(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, bytes | None]:
+        values = await self._backend.read_keys(keys, hold.timestamp, deadline, self._read.follower)
+        return dict(zip(keys, values, strict=True))
+
+    def _entries_of(self, pairs: list[Pair]) -> list[bytes]:
+        unwrap, has_owners = self.hidden.unwrap, self._left.values
+        return self._wanted.entries([(unwrap(key), owner) if has_owners else unwrap(key) for key, owner in pairs])
+
+    async def _load_entries(self, hold: Hold) -> None:
+        """Fetch the next entries, unless an earlier call has left some."""
+        if self._entries is not None:
+            return
         wanted, left = self._wanted, self._left
         size = page_size(wanted, self._size)
         asked = left._replace(limit=size if wanted.left else 0)
@@ -148,10 +224,9 @@ class _Walk:
         if pairs:
             last, _ = pairs[-1]
             self._left = left._replace(high=last) if left.reverse else left._replace(low=last + b"\0")
-        unwrap = self.hidden.unwrap
-        entries = wanted.entries([(unwrap(key), owner) if left.values else unwrap(key) for key, owner in pairs])
-        found = (
-            (wanted.limited(entries), None) if self._own is None else self._own.merged(wanted, entries, is_last=is_last)
-        )
+        entries = self._entries_of(pairs)
+        if self._own is None:
+            self._entries = wanted.limited(entries), None
+        else:
+            self._entries = self._own.merged(wanted, entries, is_last=is_last)
         self.has_ended = is_last or not wanted.left
-        return found

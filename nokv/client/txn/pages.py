@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv.api.types import Range, Timeout
 from nokv.client.backend import Backend, Pair, Scan
@@ -23,6 +23,9 @@ from nokv.client.keyspaces import Family, raw_range, resolve
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import FixedRead, ReadPoint
 from nokv.cluster.keyspace import RESERVED, Keyspace
+
+if TYPE_CHECKING:
+    from nokv.client.txn.tallies import Tally
 
 PAUSE: Any = object()
 """In the place of a stored pair: the reader must fetch the next page from the cluster before it continues."""
@@ -41,9 +44,8 @@ _Run = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
 
 class Sizing(Enum):
-    """The ways to choose the limit of a scan's first request without a number from the caller."""
+    """The way to choose the limit of a scan's first request without a number from the caller."""
 
-    WHOLE = "the caller takes every row, so the request has no limit of its own"
     LEARNT = "the program's earlier scans of the family tell how many rows it will take"
 
 
@@ -81,10 +83,8 @@ class Query:
     confirm: Callable[[], Awaitable[None]] | None = None
     """Raises if the family has been upgraded. It is awaited once it is certain which state the scan reads."""
 
-    def first_rows(self, backend: Backend, space: Keyspace) -> int | None:
-        """Return the limit of the first request, or None if it asks for all rows."""
-        if self.sizing is Sizing.WHOLE:
-            return None
+    def first_rows(self, backend: Backend, space: Keyspace) -> int:
+        """Return the limit of the first request."""
         if self.sizing is Sizing.LEARNT:
             return self.learnt_rows(backend, space)
         return self.sizing
@@ -196,15 +196,21 @@ class Pages:
         """Yield the pairs, and PAUSE whenever `load` must be awaited first."""
         return chain.from_iterable(self._pages())
 
-    async def count(self) -> int:
-        """Return the number of pairs, in place of `pairs`."""
-        total = 0
-        while self._page is not None or self._source is not None:
-            await self.load()
-            page, self._page = self._page, None
-            if page is not None:
-                total += len(page.pairs)
-        return total
+    async def summarize(self, tally_for: Callable[[Keyspace], Tally]) -> Tally | None:
+        """Add all pairs to the tally for their family, in place of `pairs`. Return None if the range is empty."""
+        assert isinstance(self._source, FixedRead)
+        start = await self._source.result()
+        if self._query.confirm is not None:
+            await self._query.confirm()
+        if isinstance(start, _Page):
+            tally = tally_for(start.space)
+            tally.add_pairs(start.pairs)
+            return tally
+        if (fetcher := await self._fetcher_at(start)) is None:
+            return None
+        tally = tally_for(fetcher.space)
+        await tally.add_scan(self._backend, fetcher.left, start, self._query.timeout_s)
+        return tally
 
     def close(self) -> None:
         self._source = self._page = None
@@ -279,7 +285,7 @@ async def _whole_or_hold(backend: Backend, query: Query, deadline: float) -> Hol
     space, options = query.family, query.options
     if options.limit != 0 and isinstance(space, Keyspace) and (bounds := raw_range(space, query.keys)) is not None:
         low, high = bounds
-        rows_max = query.first_rows(backend, space) or 0
+        rows_max = query.first_rows(backend, space)
         pairs = await backend.scan_newest(options._replace(low=low, high=high), deadline, rows_max)
         if pairs is not None:
             return _Page(pairs, space)

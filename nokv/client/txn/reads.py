@@ -12,9 +12,9 @@ from functools import partial
 from typing import NamedTuple
 
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX
-from nokv._ext.cluster.command import pack_gets, pack_scan
+from nokv._ext.cluster.command import pack_gets, pack_reads
 from nokv.api.types import Timeout
-from nokv.client.backend import LastingPairs, Pair, Scan
+from nokv.client.backend import LastingPairs, Pair, Scan, SummarizedPage
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Overtaking, results_of
 from nokv.client.routing.routes import Route
@@ -22,9 +22,9 @@ from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import Oracle
 from nokv.cluster.keyspace import AREA_END, AREA_START, in_area
 from nokv.cluster.timestamps import NONE_EXPIRES
-from nokv.errors import AmbiguousTimestamp, Corruption
+from nokv.errors import AmbiguousTimestamp, Corruption, UsageError
 
-SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16
+SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES, SCAN_ASKS = 1, 2, 16, 64
 """The flag bits of a scan command, as docs/internals/formats/command.md defines them."""
 
 
@@ -193,23 +193,29 @@ class Reader:
 
     async def _scan_page(self, scan: Scan, read_ts: int, deadline: float) -> _Page:
         """Read one page from one region."""
-        low, high, reverse, left, values, follower, notes_expiry = scan
+        low, high, reverse, left, _, follower, notes_expiry, question = scan
         limit = min(left or 0, sys.maxsize)
 
         async def read(route: Route) -> tuple[list[Pair], bytes | None, Route]:
             """Return the pairs, the last key that was read or None if the region has no more, and the route."""
-            nonlocal follower
+            nonlocal follower, question
             region = route.region
             # Ask for the part of the range that is in this region.
             first = max(low, region.start_key)
             last = min(high, region.end_key) if high and region.end_key else high or region.end_key
-            commands = pack_scan(first, last, limit, reverse=reverse, keys_only=not values, families=in_area(low))
+            commands = pack_reads([(first, last, limit, scan_flags(scan) | (SCAN_ASKS if question else 0))], question)
             replica = self._sender.followers.choose(route, read_ts) if follower else None
-            reply, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
+            try:
+                reply, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
+            except UsageError:
+                if question is None:
+                    raise
+                question = None  # The store is of a release that does not understand it.
+                return await read(route)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
 
             # The result is either the key at which the store has stopped without a pair, or (pairs, more follow).
-            (result,) = results_of(packed, 1)
+            result, *parts = results_of(packed, 2 if question else 1)
             if isinstance(result, bytes) and first <= result and (not last or result < last):
                 return [], result, route  # All keys up to this one are deleted, expired or newer.
             if not isinstance(result, tuple):
@@ -219,10 +225,10 @@ class Reader:
                 raise Corruption("a scan stopped early without a pair")
             if notes_expiry and reply.commit_ts == NONE_EXPIRES:
                 pairs = LastingPairs(pairs)
-            if not more:
-                return pairs, None, route
-            last_key, _ = pairs[-1]
-            return pairs, last_key, route
+            last_key = pairs[-1][0] if pairs else None
+            if last_key is not None and any(parts):
+                pairs = SummarizedPage(parts[0], scan._replace(low=first, high=last_key + b"\0", question=None))
+            return pairs, last_key if more else None, route
 
         before = high if reverse else None
         pairs, stop, route = await self._sender.at(low, read, deadline, before=before, read_ts=read_ts)

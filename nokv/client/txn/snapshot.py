@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from nokv.api.arguments import as_bytes, range_after, scan_range
 from nokv.api.typed_method import async_typed
-from nokv.api.types import Buffer, Timeout
+from nokv.api.types import Buffer, Range, Timeout
 from nokv.client.arguments import ReadFrom, from_follower
 from nokv.client.backend import Backend, Scan
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, resolve
 from nokv.client.txn.iterator import AsyncClusterIterator
-from nokv.client.txn.pages import Pages, Query, Sizing, sizing_for
+from nokv.client.txn.pages import FIRST_ROWS, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import Keyspace
@@ -24,7 +24,10 @@ from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
 if TYPE_CHECKING:
     from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.fields import Summarizer
     from nokv.api.encodings import Notes
+    from nokv.api.schema.reading import SummaryPlan
+    from nokv.client.txn.tallies import Tally
 
 READ_AT_ONCE = 32_768
 """A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
@@ -178,9 +181,51 @@ class AsyncReads:
         read: ReadFrom | None = None,
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        options = Scan(low=b"", high=b"", values=False, follower=from_follower(read, self.reads_from_follower))
-        query = Query(self._space, scan_range(start, end, prefix), options, timeout_s, Sizing.WHOLE)
-        return await self._unambiguous(lambda: Pages(self.backend, query, self._fixed_point()).count(), timeout_s)
+        tally = await self._tally(None, scan_range(start, end, prefix), timeout_s, read)
+        return 0 if tally is None else tally.count
+
+    async def _summarize(
+        self,
+        plan: SummaryPlan,
+        start: bytes | None,
+        end: bytes | None,
+        prefix: bytes | None,
+        *,
+        timeout_s: Timeout = None,
+        read: ReadFrom | None = None,
+    ) -> Summarizer | None:
+        if self.backend.mode != "cluster":
+            return None
+        tally = await self._tally(plan, scan_range(start, end, prefix), timeout_s, read)
+        return plan.begin() if tally is None else tally.summarizer
+
+    async def _tally(
+        self, plan: SummaryPlan | None, keys: Range, timeout_s: Timeout, read: ReadFrom | None
+    ) -> Tally | None:
+        """Summarize a range, or count its keys without a `plan`. A short one takes one request, and no timestamp."""
+        from nokv.client.txn.tallies import Tally
+
+        has_values = plan is not None and plan.reads_records
+        options = Scan(low=b"", high=b"", values=has_values, follower=from_follower(read, self.reads_from_follower))
+        confirm = self._confirm if self._version and plan is not None else None
+        query = Query(self._space, keys, options, timeout_s, FIRST_ROWS, confirm=confirm)
+        return await self._unambiguous(
+            lambda: Pages(self.backend, query, self._fixed_point()).summarize(partial(Tally, plan)), timeout_s
+        )
+
+    async def _summarize_index(
+        self, plan: SummaryPlan, query: IndexQuery, *, timeout_s: Timeout = None, read: ReadFrom | None = None
+    ) -> Summarizer | None:
+        from nokv.client.txn.index_pages import IndexRead, summarize_index
+
+        follower = from_follower(read, self.reads_from_follower)
+        wanted = IndexRead(cast(Keyspace, self._space), self._version, query, timeout_s, follower)
+        return await self._unambiguous(
+            lambda: summarize_index(
+                self.backend, wanted, plan, self._fixed_point() or ReadPoint(self.backend, timeout_s)
+            ),
+            timeout_s,
+        )
 
     async def _unambiguous[D](self, read: Callable[[], Awaitable[D]], timeout_s: Timeout) -> D:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""

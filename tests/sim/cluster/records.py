@@ -30,7 +30,7 @@ from nokv.api.schema.model import Declaration, State, StoredIndex
 from nokv.api.view_codecs import Codecs
 from nokv.client import AsyncClusterClient
 from nokv.client.backend import Scan
-from nokv.client.declarations import Declarations
+from nokv.client.declarations import Declarations, Known
 from nokv.client.hold import Hold
 from nokv.client.readset import RangeRead
 from nokv.client.txn import fences, keeping
@@ -211,8 +211,13 @@ class RecordsClient(SimClient):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.pause_s = self.rng.choice((0.02, 0.05, 0.1))
-        self._table = [("write", 12, self._write), ("price", 4, self._price), ("audit", 2, self._audit)]
+        self._table = [
+            ("write", 12, self._write),
+            ("price", self.rng.choice((4, 24)), self._price),
+            ("audit", 2, self._audit),
+        ]
         self._table += [("declare", 2, self._declare)] * (self.rng.random() < 0.7)
+        self._price_reads = self.rng.choice((0.5, 1.0))  # A program that only reads meets no fence.
         self._views: dict[str, Any] = {}  # They are not declared, and may be older than the declaration.
         self._items: Any = None
         self._prices: tuple[int, Any] | None = None
@@ -337,7 +342,9 @@ class RecordsClient(SimClient):
         self.told.given.add(number)
 
     async def _increment(self, db: AsyncClusterClient, _items: Any) -> None:
-        await (await self._view(db, "scores")).increment(self.rng.choice(IDS[:4]), ttl_ms=self._ttl_ms())
+        scores = await self._view(db, "scores")
+        change = scores.increment if self.rng.random() < 0.7 else scores.put
+        await change(self.rng.choice(IDS[:4]), 1, ttl_ms=self._ttl_ms())
 
     # -- declarations -------------------------------------------------------------------------------------------------
     async def _declare(self, db: AsyncClusterClient) -> None:
@@ -381,7 +388,9 @@ class RecordsClient(SimClient):
             return
         version, prices = self._prices
         try:
-            await (self._read_prices if self.rng.random() < 0.5 else self._write_price)(db, version, prices)
+            await (self._read_prices if self.rng.random() < self._price_reads else self._write_price)(
+                db, version, prices
+            )
         except SchemaMismatch:
             if version == 2:
                 raise
@@ -467,7 +476,7 @@ class RecordsSim(ClusterSim):
         self.told.ttls_ms = self.random.choice(((None,), (None,) * 8 + (LONG_TTL_MS,), (None, None, 300, LONG_TTL_MS)))
         self.operator = RecordsOperator(self, self._rng())
         self.borders = []
-        self.faults.gap_s = self.random.choice((0.3, 0.6, 1.2))
+        self.faults.gap_s = self.random.choice((0.5, 1.0, 2.0))
         self.faults.delay_s = self.random.choice(((0.0002, 0.001), (0.0005, 0.005)))
 
     def run(self) -> ClusterReport:
@@ -571,5 +580,5 @@ RECORDS_MUTANTS = {
     "old_values_are_not_checked": ((keeping._Attempt, "result", _forgetting_reads),),
     "scanned_records_are_not_checked": ((RangeRead, "same_pairs", lambda _: lambda read, other: True),),
     "upgrades_overtake_readers": ((Declarations, "announce", _without_waiting),),
-    "expiries_are_not_announced": ((Declarations, "never_expires", lambda _: lambda declarations, space: True),),
+    "expiries_are_not_announced": ((Known, "never_expires", lambda _: lambda known, space: True),),
 }

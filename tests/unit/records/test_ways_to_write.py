@@ -63,7 +63,8 @@ TESTED_ELSEWHERE = {"declare", "drop_family", "add", "patch", "drop_index"}  # i
 WRITE_NO_RECORD = """
     at backend begin check checkpoint close closed columns commit_ts compact contains coordinators count durability
     export_sst families family flush forget get get_many get_versioned gives_way_on id index items iterator
-    keeps_ttl key_bytes keys keyspace knows lost_on lost_writes mode name now_ms outdated outside pair_of passed
+    keeps_ttl key_bytes keys keyspace knows lost_on lost_ranges lost_writes
+    mode name now_ms outdated outside pair_of passed
     path payload raw reads refresh rollback scan seen_ts sequence size_bytes snapshot snapshot_ms start stats
     stored_expiries stored_versions summary sync t table_bytes timeout_s timestamp ttl typed value_bytes value_of
     values verify watch whole within

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
-from nokv._ext.cluster.command import PackedPairs
+from nokv._ext.cluster.command import PackedPairs, question_of
 from nokv._ext.cluster.mvcc import Budget, Lifetimes
 from nokv.cluster.mvcc.counting import present_version
 from nokv.cluster.mvcc.locks import SCAN_LOCK_OWNERS, encode_lock
@@ -23,7 +23,7 @@ from nokv.errors import KeyLocked
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16  # the flags of a scan (_ext/cluster/command.pxd)
+REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES, ASKS = 1, 2, 4, 8, 16, 64  # the flags of a scan (formats/command.md)
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""
 ROWS_PER_SLICE = 16_384
@@ -105,6 +105,21 @@ def run_scan(
         for key, value in found:
             pairs.append(key, present_version(view, key, lifetimes.now_ms, ts).to_bytes(8, "big") + value)
     return pairs, more
+
+
+def answer_question(commands: bytes, command: Scan, result: PackedResult) -> list[PackedResult]:
+    """Return the two results of a scan with a question, given that of the scan alone.
+
+    These are its last key and the part that stands for its pairs, or else the result itself and no part.
+    """
+    from nokv.cluster.mvcc.summaries import decode_question, part_of
+
+    question = decode_question(question_of(commands))
+    if isinstance(result, tuple):
+        (pairs, more), (_start, _end, _limit, flags) = result, command
+        if pairs and (part := part_of(question, pairs, has_values=not flags & KEYS_ONLY)) is not None:
+            return [(PackedPairs([(pairs.last, b"")], keys_only=True), more), part]
+    return [result, None]
 
 
 def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None, None, bytes]:

@@ -39,7 +39,7 @@ from nokv.cluster.mvcc import TS_MAX, MvccReader
 from nokv.cluster.mvcc.counting import present_token
 from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.raft import ReadState
-from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, run_scan, wants_versions
+from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, ASKS, answer_question, run_scan, wants_versions
 from nokv.cluster.raftstore.key_loads import KeyLoad
 from nokv.cluster.raftstore.meta import undated
 from nokv.cluster.raftstore.meta.range_safe_points import divide
@@ -544,7 +544,9 @@ def _run_commands(view: RegionView, reader: MvccReader, request: ReadRequest, li
             results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
         else:
             slices = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
-            results.append((yield from slices))
+            result = yield from slices
+            _start, _end, _limit, flags = command
+            results += answer_question(request.commands, command, result) if flags & ASKS else [result]
             if wants_versions((command,)):  # The answer carries the version token of the scan's start key.
                 start_key, _ = _range_of(command)
                 request.commit_ts = present_token(view, start_key, lifetimes.now_ms, ts)

@@ -1,0 +1,128 @@
+"""The requests that the calls on a declared family take, if its entries are in another region than its records."""
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any
+
+from nokv.api.hidden import RECORDS_FAMILY
+from tests.sim.cluster.clients import connect
+from tests.sim.cluster.records import Item, declare_items
+from tests.sim.cluster.stage import Stage, play
+
+
+class Rounds:
+    """Counts the requests of a client to the stores and for timestamps. One that is sent after the answer to another
+    belongs to a later round."""
+
+    def __init__(self, stage: Stage, db: Any) -> None:
+        self._stage, self._db = stage, db
+        self._answered = 0
+        self._sent: dict[object, int] = {}
+        hold = db.backend.oracle.hold
+
+        async def counted_hold(*arguments: Any) -> Any:
+            own = self._answered + 1
+            found = await hold(*arguments)
+            self._answered = max(self._answered, own)
+            return found
+
+        db.backend.oracle.hold = counted_hold
+
+    def submitted(self, address: str, request: Any) -> None:
+        self._sent[address, request.request_id] = self._answered + 1
+
+    def received(self, address: str, replies: list[Any]) -> None:
+        self._answered = max(self._answered, *(self._sent.get((address, reply.request_id), 0) for reply in replies))
+
+    async def of(self, call: Any) -> int:
+        """Return the number of rounds of `await call()`."""
+        await self._stage.cleaned_up(self._db)
+        self._answered, self._sent = 0, {}
+        await call()
+        return self._answered
+
+
+async def divided(stage: Stage, names: list[str]) -> tuple[Any, Any]:
+    db = connect(stage.sim.rpc, stage.sim.judge, stage.sim.coordinator_addresses, stage.sim._rng())
+    db.backend.sender.pool.tracer = Rounds(stage, db)
+    items = await declare_items(db, names)
+    border = (await db.family(RECORDS_FAMILY))._space.prefix
+    await stage.sim._patiently(border, partial(stage.sim.operator.split, key=border))
+    for number in range(1, 11):
+        await items.add(Item(0, "a", number, f"n{number}"))
+    return db, items
+
+
+def test_a_put_without_indexes_takes_one_request():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, [])
+        rounds = db.backend.sender.pool.tracer
+        assert await rounds.of(lambda: items.put(1, Item(1, "b", 1))) == 1
+        assert len(rounds._sent) == 1
+        assert await rounds.of(lambda: items.put(1, Item(1, "b", 1), ttl_ms=60_000)) == 1
+        assert 59_000 < await items.ttl(1) <= 60_000
+        assert await rounds.of(lambda: items.delete(1)) == 1
+
+    play(script)
+
+
+def test_writes_and_pages_with_indexes_take_two_requests_in_a_row():
+    async def script(stage: Stage) -> dict[str, int]:
+        db, items = await divided(stage, ["group", "tag", "name"])
+        rounds = db.backend.sender.pool.tracer
+        calls = {
+            "add": lambda: items.add(Item(0, "b", 1, "new", ["x", "y"])),
+            "put": lambda: items.put(1, Item(1, "b", 2, "other", ["x"])),
+            "patch": lambda: items.patch(2, group="c", name="third"),
+            "delete": lambda: items.delete(3),
+            "page": lambda: items.index("group").scan(prefix="a", reverse=True, limit=10),
+            "page of keys": lambda: items.index("group").scan(prefix="a", limit=10, values=False),
+            "find": lambda: items.index("name").find("N7"),
+            "count": lambda: items.index("group").count(prefix="a"),
+        }
+        return {name: await rounds.of(call) for name, call in calls.items()}
+
+    found = play(script)
+    assert found == dict.fromkeys(found, 2)
+
+
+def test_a_page_has_a_record_that_has_entered_it_after_the_guess():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, ["group"])
+        others = await declare_items(await stage.client(), [])
+        hold = db.backend.oracle.hold
+
+        async def hold_after_a_write(*arguments: Any) -> Any:
+            await others.put_many({1: Item(1, "b", 1), 30: Item(30, "a", 0)})
+            return await hold(*arguments)
+
+        db.backend.oracle.hold = hold_after_a_write
+        assert await items.index("group").scan(limit=2, keys=False) == [Item(30, "a", 0), Item(2, "a", 2, "n2")]
+
+    play(script)
+
+
+def test_writers_of_different_records_do_not_conflict():
+    async def script(stage: Stage) -> None:
+        await divided(stage, ["group", "tag", "name"])
+        clients = [await stage.client() for _ in range(4)]
+        views = [await declare_items(db, []) for db in clients]
+        commits = 0
+
+        async def counted(commit: Any, *arguments: Any) -> Awaitable[int]:
+            nonlocal commits
+            commits += 1
+            return await commit(*arguments)
+
+        async def write(number: int, items: Any) -> None:
+            for size in range(5):
+                await items.put(number, Item(number, "a", size, f"{number} {size}", ["same"]))
+                await items.patch(number, group="b")
+
+        for db in clients:
+            db.backend.commit = partial(counted, db.backend.commit)
+        await asyncio.gather(*(write(number, items) for number, items in enumerate(views, 1)))
+        assert commits == 4 * 5 * 2
+
+    play(script)
