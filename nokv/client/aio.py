@@ -61,7 +61,7 @@ from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.cluster.keyspace import PLAIN_NAME, Keyspace, check_family_name
 from nokv.env.pacing import paced
-from nokv.errors import Conflict, NotSupported, UsageError
+from nokv.errors import Conflict, NotFound, NotSupported, UsageError
 from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:
@@ -94,6 +94,13 @@ class AsyncWrites(AsyncReads):
     def _writes(self, backend: Backend) -> Backend | FamilyWrites:
         """Return the object that takes this handle's plain writes."""
         return backend
+
+    def _needs_transaction(self, backend: Backend) -> bool:
+        """Return True if the family is known to be declared, or if this handle's class lacks stored fields."""
+        declarations, known = backend.declarations, self._known
+        if self._version or (known is not None and known.is_behind):
+            return True
+        return declarations is not None and declarations.governs(self._space)
 
     @property
     def backend(self) -> Backend:
@@ -197,11 +204,17 @@ class AsyncWrites(AsyncReads):
             await fix_read_points(backend)
         if expect is not None:
             return await self._write_expecting(raw, value, expect, ttl_ms, timeout_s)
+        # Concurrent puts share their requests, so the detour through `_writes` would be a large part of their cost.
+        if not self._needs_transaction(backend):
+            try:
+                if ttl_ms is None:
+                    return await backend.write_one(raw, value, timeout_s)
+                return await backend.put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+            except NotFound:  # The family may have been declared, which the detour finds out.
+                pass
         if ttl_ms is None:
-            await self._writes(backend).write_one(raw, value, timeout_s)
-        else:
-            await self._writes(backend).put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
-        return None
+            return await self._writes(backend).write_one(raw, value, timeout_s)
+        return await self._writes(backend).put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
 
     async def delete(
         self, key: Buffer, *, expect: int | None = None, sync: object = None, timeout_s: Timeout = None
@@ -212,10 +225,15 @@ class AsyncWrites(AsyncReads):
         raw = self._space.wrap(as_bytes(key))
         if backend.unfixed:
             await fix_read_points(backend)
-        if expect is None:
-            await self._writes(backend).write_one(raw, None, timeout_s)
-        else:
+        if expect is not None:
             await self._write_expecting(raw, None, expect, None, timeout_s)
+            return
+        if not self._needs_transaction(backend):
+            try:
+                return await backend.write_one(raw, None, timeout_s)
+            except NotFound:  # The family may have been declared, as in `put`.
+                pass
+        await self._writes(backend).write_one(raw, None, timeout_s)
 
     async def _write_expecting(
         self, raw: bytes, value: bytes | None, expect: int, ttl_ms: int | None, timeout_s: Timeout

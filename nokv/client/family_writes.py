@@ -40,7 +40,7 @@ class FamilyWrites:
 
     async def either[T](self, plainly: Callable[[], Awaitable[T]], in_transaction: Callable[[], Awaitable[T]]) -> T:
         """Make a write in the first way if that is allowed, and otherwise in the second."""
-        if not (self._is_governed() or self._lacks_fields() or self._handle._version):
+        if not (self._handle._needs_transaction(self._backend)):
             try:
                 return await plainly()
             except NotFound:
