@@ -228,15 +228,17 @@ def _not_adopted(error: UsageError) -> SchemaMismatch:
 async def _next_rows(scan: Any) -> list[Row]:
     """Return the rows of one step. There are none at the end of the scan."""
     rows: list[Row] = []
-    size = 0
-    while len(rows) < STEP_ROWS_MAX and size < STEP_BYTES_MAX and (more := await resolved(scan.fetch(FETCHED_ROWS))):
+    size, count = 0, 1
+    while len(rows) < STEP_ROWS_MAX and size < STEP_BYTES_MAX and (more := await resolved(scan.fetch(count))):
         rows += more
         size += sum([len(value) for _, value in more])
+        # Ask for no more rows than fit if they are like the earlier ones.
+        count = min(FETCHED_ROWS, STEP_ROWS_MAX - len(rows), 1 + (STEP_BYTES_MAX - size) * len(rows) // (size + 1))
     return rows
 
 
 def _one_step_of(rows: list[Row]) -> list[Row]:
-    """Return the first rows, up to the one that reaches STEP_BYTES_MAX. One fetch may bring many large ones."""
+    """Return the first rows, up to the one that reaches STEP_BYTES_MAX. A fetch may bring more than expected."""
     sizes = list(accumulate([len(value) for _, value in rows]))
     return rows[: min(bisect_left(sizes, STEP_BYTES_MAX) + 1, STEP_ROWS_MAX)]
 
