@@ -20,7 +20,8 @@ FIELDS = (
 )
 SCHEMA = Schema(Layout("int", Type("int")), Layout("json", Type("record", fields=FIELDS)))
 RECORDS = [b'{"shop":"a","price":"1.50"}', b'{"shop":"b","at":"2026-01-01T00:00:00Z","price":2,"weight":0.1}']
-PAGE = PackedPairs([(SPACE.wrap(encode_int(number)), record) for number, record in enumerate(RECORDS * 2)])
+PAIRS = [(SPACE.wrap(encode_int(number)), record) for number, record in enumerate(RECORDS * 2)]
+PAGE = PackedPairs(PAIRS)
 PLANS = [FieldReads(SCHEMA).summary(field, ("shop", "at")) for field in ("price", "weight", "key")]
 
 
@@ -33,7 +34,7 @@ def questions() -> Target:
         question = decode_question(bytes(data))
         assert decode_question(question.encode()) == question
         for has_values in (False, True):
-            part_of(question, PAGE, has_values=has_values)
+            part_of(question, PackedPairs(PAIRS, keys_only=not has_values), has_values=has_values)
 
     def seal(data: bytearray) -> None:
         """Correct the checksum of the declaration, which is the third line."""

@@ -15,6 +15,8 @@ from nokv._ext.base.codec cimport (
     read_fixed64, read_varint, reader, take,
 )
 from nokv._ext.base.crc32c cimport crc32c
+from nokv._ext.typed.packed cimport pack_row, packed_size
+from nokv._ext.typed.tokens cimport Span
 
 from nokv.errors import BytesRequired, KeyLocked, KeyNotInRegion, UsageError
 
@@ -25,6 +27,7 @@ VALUE_MAX = VALUE_BYTES_MAX
 WRITE_KEY_MAX = WRITE_KEY_BYTES_MAX
 
 cdef enum:
+    PAGE_BYTES = 32768                  # the memory of a much larger page would come from the kernel each time
     SCAN_ASKS = 64                      # a flag of a scan, which a question follows (nokv/cluster/mvcc/summaries.py)
 
 
@@ -123,6 +126,27 @@ cdef class PackedPairs(Packer):
             return []
         cdef Reader r = reader(self.data, self.size)
         return read_pairs(&r, self.count, self.keys_only)
+
+    def feed(self, take, size_t skipped):
+        """Call `take` with the pairs as packed pages for the reader of fields, without the first `skipped` bytes of each key."""
+        cdef Reader r = reader(self.data, self.size)
+        cdef const uint8_t* key = NULL
+        cdef const uint8_t* value = NULL
+        cdef size_t key_size = 0, value_size = 0, start
+        cdef Span key_span, value_span
+        cdef Packer out = Packer()
+        for _ in range(self.count):
+            if out.size >= PAGE_BYTES:
+                take(out.take_bytes())
+                out.size = 0
+            if not read_bytes(&r, &key, &key_size) or not (self.keys_only or read_bytes(&r, &value, &value_size)):
+                raise _malformed("results")
+            start = min(skipped, key_size)
+            key_span, value_span = Span(<const char*>key + start, key_size - start), Span(<const char*>value, value_size)
+            if out.reserve(packed_size(key_span, value_span)):
+                pack_row(<char*>out.data + out.size, key_span, value_span)
+                out.size += packed_size(key_span, value_span)
+        take(out.take_bytes())
 
 
 cdef list read_pairs(Reader* r, uint64_t count, bint keys_only):

@@ -20,7 +20,7 @@ from nokv._ext.typed.fields import Summarizer, Summary
 from nokv.api.schema.codec import decode_declaration, encode_declaration
 from nokv.api.schema.model import Declaration, State, StoredIndex
 from nokv.api.schema.reading import FieldReads, SummaryPlan, SummarySource
-from nokv.cluster.keyspace import Keyspace
+from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, RESERVED
 from nokv.errors import Corruption, NoKVError, UsageError
 
 VERSION = 1
@@ -48,15 +48,25 @@ class Question:
 
     def rows(self, pairs: list[Pair], *, has_values: bool) -> list[Any]:
         """Return the rows for the compiled reader."""
-        space = Keyspace("", self.family_id)
         if not self.family_id:  # Some keys of the plain family are escaped.
-            pairs = [(space.unwrap(key), value) for key, value in pairs]
-        start = self.skipped + (len(space.prefix) if self.family_id else 0)
+            pairs = [(PLAIN.unwrap(key), value) for key, value in pairs]
+        start = self._row_start
         if self.claims is not None:
             first, last = self.claims
             entries = [key[start:] + owner for key, owner in pairs]
             return [entry for entry in entries if first <= entry and (last is None or entry < last)]
         return [(key[start:], value) for key, value in pairs] if has_values else [key[start:] for key, _ in pairs]
+
+    def add_to(self, summarizer: Summarizer, pairs: PackedPairs, *, has_values: bool) -> None:
+        """Add the rows, without an object for each of them where that is possible."""
+        if self.claims is None and (self.family_id or pairs.last < RESERVED):
+            pairs.feed(summarizer.add, self._row_start)
+        else:
+            summarizer.add(self.rows(pairs.unpacked(), has_values=has_values))
+
+    @property
+    def _row_start(self) -> int:
+        return self.skipped + (PREFIX_BYTES if self.family_id else 0)
 
     def encode(self) -> bytes:
         claims = self.claims and [None if bound is None else bound.hex() for bound in self.claims]
@@ -127,7 +137,7 @@ def part_of(question: Question, pairs: PackedPairs, *, has_values: bool) -> byte
     try:
         # A sum that had to be rounded would depend on the client's context, and on where the pages end.
         with decimal.localcontext(decimal.Context(traps=[decimal.Rounded, decimal.InvalidOperation])):
-            summarizer.add(question.rows(pairs.unpacked(), has_values=has_values))
+            question.add_to(summarizer, pairs, has_values=has_values)
             if len(summarizer.groups) > max(GROUPS_MIN, len(pairs) // ROWS_PER_GROUP_MIN):
                 return None
             groups = [
