@@ -8,8 +8,10 @@ table is therefore a view with a LIMIT, below which no optimizer may move a filt
 """
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 from nokv._ext.typed.entries import Keeper
@@ -29,6 +31,7 @@ except ModuleNotFoundError:
 from nokv.api.schema.columns import Columns
 
 RESULT_ROWS = 8192
+INTERRUPT_EVERY_S = 0.1
 ALL_ROWS = 1 << 61
 SETTINGS = {
     "enable_external_access": False,
@@ -44,8 +47,8 @@ QUESTIONS = ("SELECT", "EXPLAIN")
 
 
 @contextmanager
-def answer(snapshot: Any, query: str, *, memory_mib: int) -> Iterator[Any]:
-    """Yield the result as a `pyarrow.RecordBatchReader`, which may be read inside the `with` block.
+def answer(snapshot: Any, query: str, *, memory_mib: int) -> Iterator[tuple[list[str], Iterator[Any]]]:
+    """Yield the names of the result's columns, and its record batches, which may be read inside the `with` block.
 
     Work that needs more than `memory_mib` continues in a private temporary folder."""
     keepers = _declared(snapshot)
@@ -56,15 +59,32 @@ def answer(snapshot: Any, query: str, *, memory_mib: int) -> Iterator[Any]:
             for name in _named_in(query, keepers):
                 table = _Table(snapshot.family(name), keepers[name], failures)
                 connection.register(name, connection.from_arrow(table).limit(ALL_ROWS))
-            yield connection.sql(query).to_arrow_reader(RESULT_ROWS)
+            with ThreadPoolExecutor(1, "nokv-sql") as pool:
+                call = partial(_interruptibly, pool, connection)
+                reader = call(lambda: connection.sql(query).to_arrow_reader(RESULT_ROWS))
+                yield reader.schema.names, _each(partial(call, partial(next, reader, None)))
         except (duckdb.Error, pyarrow.ArrowException, OSError, RuntimeError) as error:
             if failures:
                 raise failures[0] from None
-            if isinstance(error.__cause__, KeyboardInterrupt):
-                raise error.__cause__ from None
             if getattr(error, "errno", None):  # such as a closed pipe
                 raise
             raise _explained(error, keepers) from None
+
+
+def _interruptibly[T](pool: ThreadPoolExecutor, connection: Any, work: Callable[[], T]) -> T:
+    """Do the work on another thread, because DuckDB does not notice Ctrl-C in every phase of a query."""
+    future = pool.submit(work)
+    try:
+        return future.result()
+    finally:
+        while not future.done():  # An interrupt is lost if the query has not begun yet.
+            connection.interrupt()
+            wait([future], INTERRUPT_EVERY_S)
+
+
+def _each(next_batch: Callable[[], Any]) -> Iterator[Any]:
+    while (batch := next_batch()) is not None:
+        yield batch
 
 
 def _declared(snapshot: Any) -> dict[str, Keeper]:
@@ -153,7 +173,7 @@ class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
     def _batches(self, selected: Columns) -> Iterator[Any]:
         try:
             yield from selected.batches(pages_of(self._family.scan()))
-        except (Exception, KeyboardInterrupt) as error:
+        except Exception as error:
             self._failures.append(error)
             raise
 

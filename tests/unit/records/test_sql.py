@@ -1,6 +1,8 @@
 """`nokv sql` answers from one snapshot, reads only what it needs, and reaches nothing but the database."""
 
 import json
+import signal
+import threading
 from datetime import UTC, date, datetime
 
 import pytest
@@ -61,8 +63,8 @@ def test_only_the_named_columns_are_read_and_all_from_one_snapshot(place, monkey
 
         monkeypatch.setattr(columns.Columns, "select", noting)
         query = "select sum(points), (select max(id) from issues) from issues where project = 'web'"
-        with sql_tables.answer(snapshot, query, memory_mib=64) as result:
-            assert [list(row.values()) for row in result.read_all().to_pylist()] == [[40000, 400]]
+        with sql_tables.answer(snapshot, query, memory_mib=64) as (_, batches):
+            assert [list(row.values()) for batch in batches for row in batch.to_pylist()] == [[40000, 400]]
     assert sorted(selected) == [["id"], ["points", "project"]]
 
 
@@ -98,6 +100,19 @@ def test_what_is_refused(place, capsys, memory_path, query, problem):
     assert run(["sql", query, "--db", place.address]) == 2
     assert problem in capsys.readouterr().err
     assert not (memory_path / "out.csv").exists()
+
+
+@pytest.mark.timeout(60, method="thread")
+def test_ctrl_c_ends_a_query(place, monkeypatch):
+    batches = columns.Columns.batches
+
+    def interrupting(self, pages):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        return batches(self, pages)
+
+    monkeypatch.setattr(columns.Columns, "batches", interrupting)
+    endless = "select count(*) from issues, range(1000000000000) where hash(range + id) = 1"
+    assert run(["sql", endless, "--db", place.address]) == 130
 
 
 def test_no_extension_is_fetched(ask):

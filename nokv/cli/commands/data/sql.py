@@ -49,10 +49,10 @@ def sql(query: tuple[str, ...], target: Target, limit: int, memory_mib: int, tim
     with (
         open_data(target, write=False, timeout_s=timeout_s) as db,
         db.snapshot() as snapshot,
-        answer(snapshot, query[0], memory_mib=memory_mib) as result,
+        answer(snapshot, query[0], memory_mib=memory_mib) as (columns, batches),
     ):
-        names = _distinct(result.schema.names)
-        rows = limited(_rows(result), limit)
+        names = _distinct(columns)
+        rows = limited(_rows(batches), limit)
         if output == "table":
             _print_table(names, rows)
             return
@@ -70,8 +70,8 @@ def _distinct(names: list[str]) -> list[str]:
     return distinct
 
 
-def _rows(result: Any) -> Iterator[tuple[Any, ...]]:
-    for batch in result:
+def _rows(batches: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
+    for batch in batches:
         try:
             columns = [column.to_pylist(maps_as_pydicts="strict") for column in batch.columns]
         except (OverflowError, ValueError, TypeError) as error:
