@@ -25,12 +25,15 @@ type RowSource = Callable[[Any], Any]
 """Begins a scan of rows for the compiled reader on a blocking handle."""
 
 
-def pages_of(scan: Any) -> Iterator[list[Any]]:
-    """Yield the items of a blocking scan in lists of a bounded size, and close it."""
+def pages_of(scan: Any, *, may_pack: bool = False) -> Iterator[Any]:
+    """Yield the items of a blocking scan in lists of a bounded size, and close it.
+
+    With `may_pack`, the scan of a directory yields packed pages instead, which need no object for a row."""
     with scan:
+        next_page = getattr(scan, "_next_packed", scan._next_chunk) if may_pack else scan._next_chunk
         has_ended = False
         while not has_ended:
-            page, has_ended = scan._next_chunk()
+            page, has_ended = next_page()
             yield page
 
 
@@ -123,7 +126,7 @@ class Questions(_Asked):
         columns = Columns(self._field_reads(), fields)
         if columns.must_learn:
             any(map(columns.learn, pages_of(self._stored_rows(start, end, prefix, True, options))))
-        return columns.reader(pages_of(self._stored_rows(start, end, prefix, True, options)))
+        return columns.reader(pages_of(self._stored_rows(start, end, prefix, True, options), may_pack=True))
 
 
 class AsyncQuestions(_Asked):

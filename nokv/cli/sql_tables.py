@@ -172,7 +172,7 @@ class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
 
     def _batches(self, selected: Columns) -> Iterator[Any]:
         try:
-            yield from selected.batches(pages_of(self._family.scan()))
+            yield from selected.batches(pages_of(self._family.scan(), may_pack=True))
         except Exception as error:
             self._failures.append(error)
             raise

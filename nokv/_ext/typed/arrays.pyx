@@ -18,7 +18,9 @@ from libc.stdint cimport INT32_MAX, int32_t, int64_t, uint8_t
 from libc.string cimport memcmp, memcpy
 
 from nokv._ext.typed.fields cimport AS_JSON, AS_TEXT, COLUMNS_MAX, Column, FieldReader
+from nokv._ext.typed.kinds cimport span_of
 from nokv._ext.typed.numbers cimport parse_integer, parse_short_number
+from nokv._ext.typed.packed cimport unpack_row
 from nokv._ext.typed.tokens cimport Span, skip_printable
 
 from datetime import UTC, timedelta
@@ -94,7 +96,7 @@ cdef class Array:
             if self.column.form == AS_TEXT:
                 if skip_printable(start, end) == end:
                     return self.put_bytes(at, start, span.size)
-            elif span.size > 2 and start[0] == c'"' and skip_printable(start + 1, end) == end - 1 and (end - 1)[0] == c'"':
+            elif span.size >= 2 and start[0] == c'"' and skip_printable(start + 1, end) == end - 1 and (end - 1)[0] == c'"':
                 if self.members is None or self.is_member(start + 1, span.size - 2):
                     return self.put_bytes(at, start + 1, span.size - 2)
         return self.put(at, self.column.object_at(span))
@@ -210,30 +212,52 @@ cdef class BatchBuilder:
         self.count = self.room = 0
         return 0
 
-    def add(self, list rows not None):
-        """Append a page of rows."""
+    def add(self, rows):
+        """Append a list of rows, or a packed page of keys and values (packed.pxd)."""
         cdef Span[COLUMNS_MAX] spans
-        cdef Py_ssize_t at, width = len(self.arrays)
-        cdef tuple items
-        for row in rows:
-            if self.count == self.room:
-                for at in range(width):
-                    (<Array>self.arrays[at]).reserve(2 * self.room + FIRST_ROWS)
-                self.room = 2 * self.room + FIRST_ROWS
-            if not self.reader.only_falls_back:
-                try:
-                    self.reader.locate_row(row, spans)
-                    for at in range(width):
-                        (<Array>self.arrays[at]).put_span(self.count, spans[at])
-                    self.count += 1
-                    continue
-                except ValueError:
-                    if self.reader.fallback is None:
-                        raise
-            items = self.reader.fallback(row)
-            for at in range(width):
-                (<Array>self.arrays[at]).put(self.count, items[at] if at < len(items) else None)
-            self.count += 1
+        cdef Span page, key, value
+        if type(rows) is not bytes:
+            for row in <list?>rows:
+                if not self.added(row, key, value, spans):
+                    self.add_unusual(row)
+            return
+        page = span_of(rows)
+        while unpack_row(&page, &key, &value):
+            if value.start == NULL:
+                raise ValueError("a row of a packed page has no value")
+            if not self.added(None, key, value, spans):
+                self.add_unusual((key.start[:key.size], value.start[:value.size]))
+        if page.size:
+            raise ValueError("a packed page ends inside a row")
+
+    cdef bint added(self, object row, Span key, Span value, Span* spans) except -1:
+        """Append a row, or if that is None the one with this key and value. Return False if the fallback has to read it."""
+        cdef Py_ssize_t at
+        if self.count == self.room:
+            for at in range(len(self.arrays)):
+                (<Array>self.arrays[at]).reserve(2 * self.room + FIRST_ROWS)
+            self.room = 2 * self.room + FIRST_ROWS
+        if self.reader.only_falls_back:
+            return False
+        try:
+            if row is None:
+                self.reader.locate(key, value, span_of(b""), spans)
+            else:
+                self.reader.locate_row(row, spans)
+            for at in range(len(self.arrays)):
+                (<Array>self.arrays[at]).put_span(self.count, spans[at])
+        except ValueError:
+            if self.reader.fallback is None:
+                raise
+            return False
+        self.count += 1
+        return True
+
+    cdef int add_unusual(self, object row) except -1:
+        for array, item in zip(self.arrays, self.reader.fallback(row), strict=True):
+            (<Array>array).put(self.count, item)
+        self.count += 1
+        return 0
 
     def take(self):
         """Return an `Array` of `count` rows for each column, and begin the next batch."""

@@ -29,6 +29,8 @@ IN_MEMORY_BYTES = 32 << 20
 DECIMAL_DIGITS, DECIMAL_SCALE = 38, 12
 AS_IT_IS_HINT = "scan(fields=...) reads every value as it is, and so does an export to JSON or CSV"
 
+type Page = list[Row] | bytes
+"""Some rows, or a packed page of them."""
 type Spot = tuple[str, ...]
 """The name of a column, and those of the fields that lead to a part of it."""
 
@@ -72,7 +74,7 @@ class Columns:
             )
         return self._schema
 
-    def reader(self, pages: Iterable[list[Row]]) -> Any:
+    def reader(self, pages: Iterable[Page]) -> Any:
         """Return a RecordBatchReader that takes the pages as it needs them."""
         return pa.RecordBatchReader.from_batches(self.schema, self.batches(pages))
 
@@ -91,21 +93,21 @@ class Columns:
             raise
         return pa.RecordBatchReader.from_batches(self.schema, _stored_batches(_Closing(file)))
 
-    def batches(self, pages: Iterable[list[Row]]) -> Iterator[Any]:
+    def batches(self, pages: Iterable[Page]) -> Iterator[Any]:
         for rows in pages:
             if self._add(rows):
                 yield self._take()
         if self._builder.count:
             yield self._take()
 
-    def _add(self, rows: list[Row]) -> bool:
+    def _add(self, rows: Page) -> bool:
         """Add a page, and return True if a batch is full."""
         try:
             self._builder.add(rows)
         except TooLarge as error:
             number, value = error.args
             raise self._misfit(number, f"it is {value}") from None
-        self._size += row_bytes(rows)
+        self._size += len(rows) if isinstance(rows, bytes) else row_bytes(rows)
         return self._builder.count >= BATCH_ROWS or self._size >= BATCH_BYTES
 
     def _take(self) -> Any:
