@@ -7,6 +7,7 @@ import contextlib
 import json
 import random
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -17,7 +18,7 @@ from nokv.api.schema.driving import finish
 from nokv.api.schema.procedures import read_declaration
 from tests.counts import count
 from tests.model.declared_stores import SHORT_MS, Handles, Killed, disturbed
-from tests.support.knobs import drawn_from
+from tests.support.knobs import drawn_from, knobs
 from tests.support.knobs.table import DECLARED, ENGINE, SHARED
 
 KEYS = range(1, 16)
@@ -207,3 +208,23 @@ def test_each_record_is_converted_once_and_keeps_its_fields(seed, memory_path):
         for model.newest in (2, 3):
             model.steps(model.rng.choice([10, 40]))
         model.finish(PROGRAMS[-1])
+
+
+def test_an_upgrade_that_loses_the_race_for_a_revision_begins_again(memory_path):
+    """The other program is killed with an index to build, in a revision whose number the upgrade had expected."""
+    with nokv.open(memory_path) as db:
+        PROGRAMS[0].declare(db).put_many({1: Account(1, 7), 2: Account(2, 8)})
+
+        races = [partial(db.declare, "accounts", key="id", value=Account, indexes={"amount": "amount"})]
+
+        def die(_done):
+            raise Killed
+
+        def declare_index_first(fields):
+            if races:
+                with knobs({"api.schema.procedures.STEP_ROWS_MAX": 1}), pytest.raises(Killed):
+                    races.pop()(progress=die)
+            return times_ten(fields)
+
+        accounts = db.declare("accounts", key="id", value=Account, version=2, upgrade={2: declare_index_first})
+        assert accounts.get(1) == Account(1, 70)

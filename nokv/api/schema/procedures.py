@@ -69,7 +69,8 @@ async def declare(
         work = await _Work.begin(db, wanted.family, convert, progress, create=True)
         if following.outdated and following is not stored:
             await work.try_upgrade(following)
-        await work.store(stored, following)
+        if not await work.store(stored, following):
+            continue  # Another declaration has this revision now, and `work` must not mistake it for the tried one.
         with _ignoring_other_duplicates([definition.name for definition in wanted.indexes]):
             await work.settle()
 
