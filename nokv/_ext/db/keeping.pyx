@@ -45,7 +45,7 @@ cdef list WHOLE_FAMILY = [(b"", None)]
 
 
 cdef inline Keeper keeper_of(WritableStore db, uint8_t family):
-    return None if db._keepers is None else <Keeper?>db._keepers[family]
+    return None if db._keepers is None else db._keepers[family]
 
 
 # -- the commit -------------------------------------------------------------------------------------------------------

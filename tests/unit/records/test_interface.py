@@ -83,6 +83,17 @@ async def test_a_transaction_sees_its_writes_and_may_swap_unique_values(db):
         assert await keys_of(issues.index("title").within(before)) == [1, 2, 3]
 
 
+async def test_one_commit_writes_to_declared_families_and_to_others(db):
+    issues, log = await declare_issues(db), await resolved(db.family("log", create=True))
+    for number, begin in enumerate((db.transaction, db.write_batch), start=1):
+        async with entered(begin()) as writes:
+            issues.within(writes).put(number, issue(number))
+            writes.put(b"added", b"%d" % number, family=log)
+            writes.put(b"last", b"%d" % number)
+        assert await resolved(log.get(b"added")) == await resolved(db.get(b"last")) == b"%d" % number
+    assert await keys_of(issues.index("title")) == [1, 2]
+
+
 async def test_a_handle_from_before_the_declaration_is_held_to_it(stores):
     raw = await resolved((await stores.open()).family("issues", create=True))
     record = {"id": 1, "project": "web", "title": "First", "updated": "2026-01-01T00:00:00"}
