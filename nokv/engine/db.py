@@ -680,6 +680,10 @@ class DB(Core, DirectoryMapping):
     def _hidden_family(self) -> Family:
         return self.family(RECORDS_FAMILY, create=True)
 
+    def _catch_up_alone(self) -> bool:
+        """Return True if a read need not wait for another process. Only one of a shared directory may have to."""
+        return True
+
     def _see_families(self) -> None:
         """Learn what other processes have done to the families. Only a shared directory has to."""
 

@@ -69,10 +69,15 @@ class FamilyNotes:
         from nokv.api.encodings import notes_to_add
 
         db = self._db()
-        if db is None or db.closed or db._access.read_only or self._family not in db.families():
+        if db is None or db.closed or db._access.read_only:
             return  # Nothing can be written, as the write itself will say.
+        # An event loop may be the caller, so it must not wait for another process. The family may then hold anything.
+        db._see_families()
+        can_read = db._catch_up_alone()
+        if can_read and self._family not in db.families():
+            return
         stored = self.read()
-        is_empty = not stored and not db.family(self._family).scan(limit=1, values=False).fetch(1)
+        is_empty = can_read and not stored and not db.family(self._family).scan(limit=1, values=False).fetch(1)
         for each in notes_to_add(note, stored, is_empty):
             with contextlib.suppress(OSError):  # Another process was first, or the write itself will fail.
                 self._files.create(self.path_of(each)).close()

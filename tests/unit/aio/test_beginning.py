@@ -27,7 +27,7 @@ async def behind(tmp_path, monkeypatch):
     nokv.open(tmp_path, families=["days"]).close()
     async with nokv.aio.open(tmp_path, shared=True, durability="process") as db:
         days = (await db.family("days")).typed(key=datetime, value=bytes)
-        await days.put(DAY, b"old")
+        await days.raw.put(days.key_bytes(DAY), b"old")  # The view would read, to note its encodings.
         await db.put(b"k", b"old")
         # The helper flushes a real large write at a time of its own, so the handle is made to believe in one instead.
         monkeypatch.setattr(SharedDB, "_ask", held)
