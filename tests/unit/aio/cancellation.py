@@ -52,7 +52,7 @@ class Canceller:
                 reached.set_result(True)  # The canceller runs before this task can be resumed.
             try:
                 resume = partial(steps.send, (yield waited))
-            except asyncio.CancelledError as error:
+            except (asyncio.CancelledError, Exception) as error:
                 resume = partial(steps.throw, error)
 
     async def finish(self):
@@ -186,6 +186,17 @@ async def family_call(name, db, cancel):
     assert family.name not in await db.families()
 
 
+async def declaration(db, cancel):
+    """A later call continues the work of one that was cancelled."""
+    name = next(UNUSED_NAMES)
+    declare = partial(db.declare, name, key=(str, int), value=int, indexes={"second": "key.1"})
+    await cancel(declare())
+    numbers = await declare()
+    await numbers.put(("a", 1), 2)
+    assert await numbers.index("second").find(1) == (("a", 1), 2)
+    await db.drop_family(name)
+
+
 async def scan_step(name, db, cancel, *, within=lambda db: db):
     """A scan goes on where it was."""
     rows = within(db).scan(FIRST, LAST + b"\0")
@@ -261,6 +272,7 @@ def cases_of(more_calls):
         cases[f"typed scan.{name}"] = partial(scan_step, name, within=typed)
         cases[f"scan of a transaction.{name}"] = partial(scan_step, name, within=lambda db: db.transaction())
     return cases | {
+        "store.declare": declaration,
         "transaction.popitem": transaction_popitem,
         "scan.close": scan_close,
         "iterator.close": partial(handle_close, lambda db: db.iterator()),

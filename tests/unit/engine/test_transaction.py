@@ -311,8 +311,8 @@ def test_a_transaction_that_begins_while_a_family_is_dropped_conflicts(tmp_path,
             begun.append(db.transaction())
             assert begun[0].get(b"owner", family="jobs") is None
 
-        def empty_and_begin(*arguments):
-            empty_family(*arguments)
+        def empty_and_begin(*arguments, **options):
+            empty_family(*arguments, **options)
             thread.submit(begin).result()
 
         with monkeypatch.context() as patch:
