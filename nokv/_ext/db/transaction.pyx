@@ -21,6 +21,8 @@ from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport Store
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
+from nokv._ext.typed.numbers cimport parse_integer
+from nokv._ext.typed.tokens cimport Span
 
 from functools import partial
 from operator import index, itemgetter
@@ -46,9 +48,8 @@ cdef extern from "Python.h":
 cdef enum:
     LAST_FAMILY = 255               # a family's id is one byte
     WRITE_COST = 4                  # an inline commit spends this many times the size of its writes
-    DIGITS_MAX = 18                 # the sum of two numbers of this length fits into 64 bits
 
-cdef int64_t SMALL_MAX = 999_999_999_999_999_999
+cdef int64_t SMALL_MAX = 999_999_999_999_999_999      # the sum of two numbers of this size fits into 64 bits
 cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in succession lets later scans jump over them
 _KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
 
@@ -320,7 +321,7 @@ cdef class TransactionCore:
             ttl_ms = milliseconds(ttl, ttl_ms)
         stored = self.read(used, name, None)
         if small_sum(stored, by, &number):
-            data, total = decimal(number), number
+            data, total = b"%d" % number, number
         else:
             data, total = addition(by).apply(name, stored)
         if stored is not None:
@@ -608,7 +609,7 @@ def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms,
     if small_sum(stored, by, &total):
         if stored is None:
             expires_at_ms = None if ttl_ms is None else expiry_of(ttl_ms, db._now_ms())
-        add_write(batch, number, name, decimal(total), expires_at_ms)
+        add_write(batch, number, name, b"%d" % total, expires_at_ms)
         # Only a shared directory compares keys. A plain one accepts no write at all in between.
         if db._write_after(batch, sequence, None if store is db else {prefix}, NO_RANGES, sync):
             return total
@@ -693,41 +694,10 @@ cdef bint small_sum(bytes stored, by, int64_t* total) except -1:
     """Add `by` to a counter, which may be missing. Return False unless both are small integers. api/numeric.py adds any others."""
     cdef int overflow = 0
     total[0] = 0
-    if type(by) is not int or (stored is not None and not parse_small(stored, total)):
+    if type(by) is not int or (stored is not None and not parse_integer(Span(PyBytes_AS_STRING(stored), PyBytes_GET_SIZE(stored)), total)):
         return False
     cdef int64_t step = PyLong_AsLongLongAndOverflow(by, &overflow)
     if overflow or not -SMALL_MAX <= step <= SMALL_MAX:
         return False
     total[0] += step
     return True
-
-
-cdef bint parse_small(bytes text, int64_t* number) noexcept:
-    """Parse an integer of at most DIGITS_MAX digits. Return False for anything else."""
-    cdef const char* data = PyBytes_AS_STRING(text)
-    cdef Py_ssize_t size = PyBytes_GET_SIZE(text), at
-    cdef bint is_negative = size > 0 and data[0] == c"-"
-    cdef int64_t total = 0
-    if not 0 < size - is_negative <= DIGITS_MAX:
-        return False
-    for at in range(<Py_ssize_t>is_negative, size):
-        if not c"0" <= data[at] <= c"9":
-            return False
-        total = total * 10 + (data[at] - c"0")
-    number[0] = -total if is_negative else total
-    return True
-
-
-cdef bytes decimal(int64_t number):
-    """Return the decimal text of a sum of two small integers."""
-    cdef char[DIGITS_MAX + 2] text      # a sum has one more digit, and a sign
-    cdef Py_ssize_t at = sizeof(text)
-    cdef int64_t left = -number if number < 0 else number
-    while left or at == sizeof(text):
-        at -= 1
-        text[at] = c"0" + left % 10
-        left //= 10
-    if number < 0:
-        at -= 1
-        text[at] = c"-"
-    return PyBytes_FromStringAndSize(&text[at], sizeof(text) - at)
