@@ -2,7 +2,7 @@
 
 It compares a put to a declared family without indexes with one through a typed view, and an upgrade with a plain loop.
 With the interpreter of an earlier release, it also compares the calls on other families with that release. All figures
-are the processor time of the calling thread in the fastest round, so a busy machine disturbs them little.
+are the processor time of the calling thread in the fastest trial, so a busy machine disturbs them little.
 """
 
 import json
@@ -19,7 +19,7 @@ import nokv
 from bench.harness import contest
 from bench.harness.manual import markdown
 from bench.records import undeclared
-from bench.records.undeclared import Order, make_orders, timed
+from bench.records.undeclared import Order, fastest, make_orders, timed
 
 type Comparison = tuple[str, float, float]
 """The name of a row, the microseconds that are judged, and those that they are compared with."""
@@ -45,7 +45,7 @@ def in_this_release(orders: list[Order]) -> Iterator[Comparison]:
         typed, upgraded = family.typed(key=int, value=Order), family.typed(key=int, value=PricedOrder)
 
         def put(view: Any) -> float:
-            return timed(lambda: [view.put(order.id, order) for order in orders], len(orders))
+            return fastest(lambda part: [view.put(order.id, order) for order in part], orders)
 
         def upgrade() -> Any:
             return db.declare("declared", key="id", value=PricedOrder, version=2, upgrade={2: priced})

@@ -12,11 +12,13 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import nokv
 
 SCAN_ROWS = 20
+PART = 500
 
 
 @dataclass
@@ -42,6 +44,13 @@ def timed(work: Callable[[], object], count: int) -> float:
     return seconds / count * 1e6
 
 
+def fastest(work: Callable[[list[Order]], object], orders: list[Order]) -> float:
+    """Give `work` the orders in parts, and return the microseconds for each order of the part that was fastest."""
+    parts = (orders[first : first + PART] for first in range(0, len(orders), PART))
+    gc.freeze()  # so that the collection before each part is short
+    return min(timed(partial(work, part), len(part)) for part in parts)
+
+
 def blocking_times(db: Any, orders: list[Order]) -> dict[str, float]:
     if hasattr(db, "declare"):
         db.declare("declared", key="id", value=Order, indexes={"customer": "customer"})
@@ -53,44 +62,45 @@ def blocking_times(db: Any, orders: list[Order]) -> dict[str, float]:
             inside = view.within(txn)
             inside.put(order.id, inside.get(order.id))
 
-    steps: dict[str, Callable[[], object]] = {
-        "bytes: put": lambda: [raw.put(key, key) for key in keys],
-        "bytes: get": lambda: [raw.get(key) for key in keys],
-        "view: put": lambda: [view.put(order.id, order) for order in orders],
-        "view: get": lambda: [view.get(order.id) for order in orders],
-        "view: scan of 20": lambda: [len(list(view.scan(order.id, limit=SCAN_ROWS))) for order in orders],
-        "view: get and put in a transaction": lambda: list(map(rewrite, orders)),
-        "view: pop": lambda: [view.pop(order.id) for order in orders],
+    steps: dict[str, Callable[[list[Order]], object]] = {
+        "bytes: put": lambda part: [raw.put(keys[order.id], b"value") for order in part],
+        "bytes: get": lambda part: [raw.get(keys[order.id]) for order in part],
+        "view: put": lambda part: [view.put(order.id, order) for order in part],
+        "view: get": lambda part: [view.get(order.id) for order in part],
+        "view: scan of 20": lambda part: [len(list(view.scan(order.id, limit=SCAN_ROWS))) for order in part],
+        "view: get and put in a transaction": lambda part: list(map(rewrite, part)),
+        "view: pop": lambda part: [view.pop(order.id) for order in part],
     }
-    return {name: timed(work, len(orders)) for name, work in steps.items()}
+    return {name: fastest(work, orders) for name, work in steps.items()}
 
 
 def asyncio_times(runner: asyncio.Runner, db: Any, orders: list[Order]) -> dict[str, float]:
     view = runner.run(db.family("orders", create=True)).typed(key=int, value=Order)
 
-    async def put() -> None:
-        for order in orders:
+    async def put(part: list[Order]) -> None:
+        for order in part:
             await view.put(order.id, order)
 
-    async def get() -> None:
-        for order in orders:
+    async def get(part: list[Order]) -> None:
+        for order in part:
             await view.get(order.id)
 
-    async def scan() -> None:
-        for order in orders:
+    async def scan(part: list[Order]) -> None:
+        for order in part:
             async for _ in view.scan(order.id, limit=SCAN_ROWS):
                 pass
 
-    async def rewrite() -> None:
-        for order in orders:
+    async def rewrite(part: list[Order]) -> None:
+        for order in part:
             async with db.transaction() as txn:
                 inside = view.within(txn)
                 inside.put(order.id, await inside.get(order.id))
 
+    def run(work: Callable[[list[Order]], Any], part: list[Order]) -> None:
+        runner.run(work(part))
+
     steps = {"put": put, "get": get, "scan of 20": scan, "get and put in a transaction": rewrite}
-    return {
-        f"asyncio: {name}": timed(lambda work=work: runner.run(work()), len(orders)) for name, work in steps.items()
-    }
+    return {f"asyncio: {name}": fastest(partial(run, work), orders) for name, work in steps.items()}
 
 
 async def _opened(path: str) -> Any:

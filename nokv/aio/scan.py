@@ -94,6 +94,9 @@ class AsyncScan[T](ChunkedScan, PagedScan[T]):
                 await self._host.pause()
         return self._take(min(count, self._buffered))
 
+    def _take_ready(self) -> list[T]:
+        return self._take(self._buffered)
+
     def _has_ended(self) -> bool:
         return self._ended and not self._buffered
 

@@ -27,6 +27,10 @@ class PagedScan[T]:
 
     __slots__ = ()
 
+    def _take_ready(self) -> list[T]:
+        """Return some of the next items, or none, without waiting."""
+        return []
+
     def _has_ended(self) -> bool:
         """Return True if it is known that no item is left."""
         return False
@@ -59,7 +63,7 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         self._scan = scan
         self._decode = decode
         self._check = check  # None once it has passed
-        self._fetched: list[Any] = []  # the other items of a call that has met such an item
+        self._fetched: list[Any] = []  # those that have been taken from the scan, and not decoded yet
 
     def __aiter__(self) -> Self:
         return self
@@ -71,7 +75,12 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
     async def __anext__(self) -> T:
         if self._check is not None:
             await self._pass_check(self._check)
-        item: T = self._fetched.pop(0) if self._fetched else await anext(self._scan)
+        item: T
+        if self._fetched:
+            item = self._fetched.pop(0)
+        else:
+            item = await anext(self._scan)
+            self._fetched += self._scan._take_ready()  # This saves a coroutine for each of them.
         try:
             return item if self._decode is None else self._decode(item)
         except NotesNeeded:

@@ -257,7 +257,7 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
         `values=False` yields only keys, and `keys=False` only values.
         `fields` yields one field of each record, or a tuple of several, in its place."""
         view = self._chosen_by(options) if "family" in options else self
-        passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
+        passed = {"reverse": reverse, "limit": limit, "keys": keys, "values": values, **options}
         return view._scan(start, end, prefix, after, fields, passed)
 
     async def ttl(self, key: K) -> int | None:
@@ -353,6 +353,9 @@ class AsyncTyped[K, V](_AsyncView[K, V]):
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
+        if not options:  # Passing on even none would take a tenth of the time.
+            await self._writes.put(self._codec.key_bytes(key), self._codec.value_bytes(value))
+            return None
         if "family" in options:
             return await self._chosen_by(options).put(key, value, **options)
         found: int | None = await self._writes.put(

@@ -279,7 +279,7 @@ def _typed_scan(method: Method, *, awaited: bool) -> list[str]:
     body = [
         *doc.splitlines(),
         'view = self._chosen_by(options) if "family" in options else self',
-        "passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)",
+        'passed = {"reverse": reverse, "limit": limit, "keys": keys, "values": values, **options}',
         "return view._scan(start, end, prefix, after, fields, passed)",
     ]
     whole_head = signature("bool = True", "bool = True", "Names | None = None", "Any")
@@ -325,6 +325,14 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
     if method.name in ("put", "put_many", "increment"):  # Each family has its own notes on encodings.
         again = _call(f"self._chosen_by(options).{method.name}", _arguments(method.whole, _unchanged))
         body = ['if "family" in options:', f"    return {'await ' * awaited}{again}", *body]
+    if method.name == "put" and not collects:
+        plain = call.replace(", **options", "")
+        body = [
+            "if not options:  # Passing on even none would take a tenth of the time.",
+            f"    {plain}",
+            "    return None",
+            *body,
+        ]
 
     def retype(head: str) -> str:
         return _typed_types(head if returns is None else f"{head.rpartition(' -> ')[0]} -> {returns}:")

@@ -81,6 +81,12 @@ cdef class RowCodec:
 
     cpdef key_bytes(self, key):
         """Encode a key. Raise UsageError if the codec does not accept it."""
+        cdef int overflow = 0
+        cdef int64_t number
+        if type(key) is int and self.encode_key is ENCODE_INT:
+            number = PyLong_AsLongLongAndOverflow(key, &overflow)
+            if not overflow:
+                return int_bytes(number)
         return self.owned(self.encoded(self.encode_key, key, "key"))
 
     cpdef value_bytes(self, value):
@@ -121,7 +127,7 @@ cdef class RowCodec:
         try:
             if self.key_doubt and is_doubtful(self.key_doubt, data) and self.guard.allows("key", data):
                 self.key_doubt = NO_DOUBT
-            return self.decode_key(data)
+            return decode_int(data) if type(data) is bytes and self.decode_key is DECODE_INT else self.decode_key(data)
         except (TypeError, ValueError) as error:
             raise self.refusals.undecodable_key(data, error) from error
 
@@ -180,19 +186,24 @@ cpdef exact_int(item):
 
 def encode_int(number):
     """Encode an integer that is a whole key or value, in 8 bytes."""
-    cdef int at, overflow
-    cdef uint8_t data[8]
-    cdef uint64_t bits = PyLong_AsLongLongAndOverflow(number if type(number) is int else exact_int(number), &overflow)
+    cdef int overflow
+    cdef int64_t small = PyLong_AsLongLongAndOverflow(number if type(number) is int else exact_int(number), &overflow)
     if overflow:
         raise OverflowError("an int has 64 bits with its sign; a part of a tuple, as in (int,), may be larger")
-    bits += INT_OFFSET
+    return int_bytes(small)
+
+
+cdef inline bytes int_bytes(int64_t number):
+    cdef uint8_t data[8]
+    cdef uint64_t bits = <uint64_t>number + INT_OFFSET
+    cdef int at
     for at in range(8):
         data[at] = <uint8_t>(bits >> (56 - 8 * at))
     return PyBytes_FromStringAndSize(<char*>data, 8)
 
 
-def decode_int(bytes data not None):
-    cdef const uint8_t* digits = data
+cpdef decode_int(bytes data):
+    cdef const uint8_t* digits = data     # This refuses None.
     cdef uint64_t bits = 0
     cdef int at
     if len(data) != 8:
@@ -200,3 +211,6 @@ def decode_int(bytes data not None):
     for at in range(8):
         bits = bits << 8 | digits[at]
     return <int64_t>(bits - INT_OFFSET)
+
+
+cdef object ENCODE_INT = globals()["encode_int"], DECODE_INT = globals()["decode_int"]      # A `RowCodec` calls these directly.

@@ -5,6 +5,7 @@ annotated class, and lies in the range that every JSON library reads back. A val
 caller checks it by decoding it.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.datetime cimport PyDateTime_Check, PyDateTime_GET_YEAR, import_datetime
 from cpython.float cimport PyFloat_AS_DOUBLE
@@ -16,6 +17,7 @@ from nokv._ext.typed.numbers cimport parse_short_number
 from nokv._ext.typed.tokens cimport Span
 
 from datetime import UTC
+from sys import intern
 
 import_datetime()
 
@@ -29,6 +31,7 @@ cdef enum:
     LAST_CERTAIN_YEAR = 2286
 
 
+@cython.final
 cdef class Shape:
     """The exact class of a value, and the shapes of its parts.
 
@@ -44,7 +47,7 @@ cdef class Shape:
         if (items is not None) != (kind in (list, tuple, dict)):
             raise TypeError("a list, a tuple or a dict has items, and nothing else has")
         self.kind, self.items, self.is_optional = kind, items, is_optional
-        self.fields = tuple([(<str?>name, <Shape?>shape) for name, shape in fields])
+        self.fields = tuple([(intern(<str?>name), <Shape?>shape) for name, shape in fields])
 
     def fits(self, value):
         """Return True if `value` is certain to come back from JSON as it is."""
@@ -71,8 +74,8 @@ cdef class Shape:
                     return False
         elif PyDateTime_Check(value):
             return value.tzinfo is None or value.tzinfo is UTC_ZONE
-        for name, shape in self.fields:
-            if not (<Shape>shape).has(getattr(value, name, ABSENT)):
+        for field in self.fields:
+            if not (<Shape>(<tuple>field)[1]).has(getattr(value, (<tuple>field)[0], ABSENT)):
                 return False
         return True
 
