@@ -184,7 +184,7 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
         answer.blockers.append(Blocker("incompatible-state", detail, hint))
     if declared_left:
         detail = f"a declared family cannot be left behind, because its indexes would not: {', '.join(declared_left)}"
-        hint = "promote it too, or move it to another directory with nokv copy --family and then drop it"
+        hint = "promote it too, or copy it to another directory and drop it here"
         answer.blockers.append(Blocker("incompatible-state", detail, hint))
     if too_large:
         hint = "store them elsewhere, or split them over several keys, and delete these"
