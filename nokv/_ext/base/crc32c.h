@@ -20,6 +20,10 @@
 /* tables[k][b] is the register after the byte b and then k zero bytes, starting from 0. */
 static uint32_t nokv_crc32c_tables[8][256];
 
+/* The sizes from which a buffer is folded at all, in registers of 256 bits, and in registers of 512. Each stays so on a CPU that
+ * cannot do that. Tests may raise them. */
+static size_t nokv_crc32c_folded_min = SIZE_MAX, nokv_crc32c_medium_min = SIZE_MAX, nokv_crc32c_wide_min = SIZE_MAX;
+
 static uint64_t nokv_crc32c_load64(const uint8_t *p) { /* little-endian, any alignment */
     uint64_t v = 0;
     for (int i = 7; i >= 0; i--) v = (v << 8) | p[i];
@@ -92,13 +96,12 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
     return _mm_crc32_u64(0, word) ^ c;
 }
 
-/* Long buffers are folded on a CPU that multiplies four words at once (Gopal et al., "Fast CRC computation for generic
- * polynomials using PCLMULQDQ instruction", 2009). Each step advances 128 bytes of state over the next 128 bytes, and adds
- * those. Unlike streams, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
+/* Long buffers are folded with carry-less multiplications (Gopal et al., "Fast CRC computation for generic polynomials
+ * using PCLMULQDQ instruction", 2009). Each step advances 128 bytes of state over the next 128 bytes, and adds those.
+ * Unlike streams, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
 enum { NOKV_CRC32C_FOLD = 128, NOKV_CRC32C_AHEAD = 3072 };
 enum { NOKV_CRC32C_WIDE = 2048 }; /* A shorter buffer gains too little from AVX-512, which lowers the clock rate of some CPUs. */
-static size_t nokv_crc32c_folded_min = SIZE_MAX; /* stays so on other CPUs */
-static size_t nokv_crc32c_wide_min = SIZE_MAX;   /* stays so without AVX-512 */
+enum { NOKV_CRC32C_NARROW = 4096 }; /* With one multiplication at a time, a shorter buffer is faster in streams. */
 
 /* Ask for the bytes of a later step. The CPU's own prefetcher stops at the end of each page. */
 __attribute__((always_inline)) static inline void nokv_crc32c_prefetch(const uint8_t *p, size_t at, size_t n) {
@@ -108,7 +111,7 @@ __attribute__((always_inline)) static inline void nokv_crc32c_prefetch(const uin
     }
 }
 
-/* Do what nokv_crc32c_folded does, with the state in two registers instead of four. Where memory delivers more than about
+/* Do what nokv_crc32c_folded_medium does, with the state in two registers instead of four. Where memory delivers more than about
  * 20 GB/s, the number of multiplications limits that function, and this one needs half as many. */
 __attribute__((target("avx512f,pclmul,vpclmulqdq")))
 static uint64_t nokv_crc32c_folded_wide(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
@@ -129,10 +132,35 @@ static uint64_t nokv_crc32c_folded_wide(uint64_t crc, uint8_t *out, const uint8_
     return nokv_crc32c_joined(0, (const uint8_t *)last, NOKV_CRC32C_FOLD);
 }
 
+/* Do what nokv_crc32c_folded_medium does, with one multiplication at a time. That is no faster than the streams for bytes that are in
+ * the CPU's cache, but it works while later bytes are on their way from main memory. */
+__attribute__((target("avx,pclmul")))
+static uint64_t nokv_crc32c_folded_narrow(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+    const uint32_t *power = nokv_crc32c_powers + NOKV_CRC32C_FOLD / 8;
+    const __m128i factors = _mm_set_epi64x(power[0], power[1]);
+    __m128i sums[8];
+#pragma GCC unroll 8
+    for (int i = 0; i < 8; i++) {
+        sums[i] = _mm_loadu_si128((const __m128i *)(p + 16 * i));
+        if (out != NULL) _mm_storeu_si128((__m128i *)(out + 16 * i), sums[i]);
+    }
+    sums[0] ^= _mm_cvtsi64_si128((long long)crc);
+    for (size_t at = NOKV_CRC32C_FOLD; at < n; at += NOKV_CRC32C_FOLD) {
+        nokv_crc32c_prefetch(p, at, n);
+#pragma GCC unroll 8
+        for (int i = 0; i < 8; i++) {
+            const __m128i bytes = _mm_loadu_si128((const __m128i *)(p + at + 16 * i));
+            if (out != NULL) _mm_storeu_si128((__m128i *)(out + at + 16 * i), bytes);
+            sums[i] = _mm_clmulepi64_si128(sums[i], factors, 0x00) ^ _mm_clmulepi64_si128(sums[i], factors, 0x11) ^ bytes;
+        }
+    }
+    const __m128i last[8] = {sums[0], sums[1], sums[2], sums[3], sums[4], sums[5], sums[6], sums[7]};
+    return nokv_crc32c_joined(0, (const uint8_t *)last, NOKV_CRC32C_FOLD);
+}
+
 /* Return the register after `n` bytes, which are a positive multiple of NOKV_CRC32C_FOLD. Copy them unless `out` is NULL. */
 __attribute__((target("avx2,pclmul,vpclmulqdq")))
-static uint64_t nokv_crc32c_folded(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
-    if (n >= nokv_crc32c_wide_min) return nokv_crc32c_folded_wide(crc, out, p, n);
+static uint64_t nokv_crc32c_folded_medium(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
     const uint32_t *power = nokv_crc32c_powers + NOKV_CRC32C_FOLD / 8;
     const __m256i factors = _mm256_setr_epi64x(power[1], power[0], power[1], power[0]);
     __m256i state[4] = {{(long long)crc}}, sums[4];
@@ -148,6 +176,12 @@ static uint64_t nokv_crc32c_folded(uint64_t crc, uint8_t *out, const uint8_t *p,
     }
     const __m256i last[4] = {sums[0], sums[1], sums[2], sums[3]}; /* a copy, so that `sums` can stay in registers */
     return nokv_crc32c_joined(0, (const uint8_t *)last, NOKV_CRC32C_FOLD);
+}
+
+static inline uint64_t nokv_crc32c_folded(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+    if (n >= nokv_crc32c_wide_min) return nokv_crc32c_folded_wide(crc, out, p, n);
+    if (n >= nokv_crc32c_medium_min) return nokv_crc32c_folded_medium(crc, out, p, n);
+    return nokv_crc32c_folded_narrow(crc, out, p, n);
 }
 #elif defined(__aarch64__) && defined(__GNUC__) && (defined(__ARM_FEATURE_CRC32) || NOKV_DARWIN || NOKV_LINUX)
 #if NOKV_LINUX
@@ -273,8 +307,14 @@ __attribute__((constructor)) static void nokv_crc32c_start(void) {
         nokv_crc32c_streams(nokv_crc32c_over_short, NOKV_CRC32C_SHORT);
 #if defined(NOKV_CRC32C_WORDS_MAX)
         nokv_crc32c_start_joining();
-        if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq")) nokv_crc32c_folded_min = 3 * NOKV_CRC32C_SHORT;
-        if (__builtin_cpu_supports("avx512f")) nokv_crc32c_wide_min = NOKV_CRC32C_WIDE;
+        /* A CPU from before AVX2 takes eight cycles for each multiplication. */
+        if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("pclmul")) {
+            nokv_crc32c_folded_min = NOKV_CRC32C_NARROW;
+            if (__builtin_cpu_supports("vpclmulqdq")) {
+                nokv_crc32c_folded_min = nokv_crc32c_medium_min = 3 * NOKV_CRC32C_SHORT;
+                if (__builtin_cpu_supports("avx512f")) nokv_crc32c_wide_min = NOKV_CRC32C_WIDE;
+            }
+        }
 #endif
         nokv_crc32c = nokv_crc32c_cpu;
     }

@@ -13,11 +13,17 @@ cdef extern from "crc32c.h" nogil:
     uint32_t (*nokv_crc32c)(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
     uint32_t nokv_crc32c_copy(uint32_t crc, uint8_t* out, const uint8_t* p, size_t n) noexcept nogil
     uint32_t nokv_crc32c_portable(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
+    size_t nokv_crc32c_folded_min, nokv_crc32c_medium_min, nokv_crc32c_wide_min
 
 crc32c = nokv_crc32c
 crc32c_copy = nokv_crc32c_copy
 
 cdef size_t GIL_BYTES = 32768       # for fewer bytes, releasing the GIL costs more than it gains
+_KNOBS = {
+    "FOLDED_MIN": <size_t>&nokv_crc32c_folded_min,
+    "MEDIUM_MIN": <size_t>&nokv_crc32c_medium_min,
+    "WIDE_MIN": <size_t>&nokv_crc32c_wide_min,
+}
 
 
 def _checksum(data, uint32_t crc=0):

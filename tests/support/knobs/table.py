@@ -11,6 +11,9 @@ SIMULATED_EVERY = 3
 """One in this many seeds of the simulators with faults draws knobs."""
 
 ENGINE: Table = {
+    "_ext.base.crc32c.FOLDED_MIN": (NEVER,),  # lower values of these three need instructions that a CPU may lack
+    "_ext.base.crc32c.MEDIUM_MIN": (NEVER,),
+    "_ext.base.crc32c.WIDE_MIN": (NEVER,),
     "_ext.base.skipcache.GROWTH": (1,),
     "_ext.base.skipcache.RUN_ENTRIES_MIN": (1, 3),
     "_ext.db.transaction.HIDDEN_ROWS_MIN": (1, 2),

@@ -1,11 +1,17 @@
 """Our CRC-32C against published vectors and another implementation."""
 
+import random
+from pathlib import Path
+
 import google_crc32c
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import nokv
 from nokv._ext.base.crc32c import crc32c, crc32c_portable
+from tests.support.knobs import knobs
+from tests.support.knobs.table import NEVER
 
 # RFC 3720, appendix B.4
 VECTORS = [
@@ -71,6 +77,18 @@ def test_a_long_buffer_is_the_sum_of_its_lanes(size: int) -> None:
     for at in range(0, size, max(1, size // 40)):  # Every byte counts, at any position.
         flipped = data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :]
         assert crc32c(flipped) == crc32c_portable(flipped) != crc32c(data)
+
+
+@pytest.mark.parametrize("without", [["WIDE"], ["WIDE", "MEDIUM"], ["FOLDED"]], ids=["256 bits", "128 bits", "streams"])
+def test_the_methods_of_older_processors_check_and_copy_alike(tmp_path: Path, without: list[str]) -> None:
+    values = {b"%06d" % size: random.Random(size).randbytes(size) for size in LANES}
+    with nokv.open(tmp_path, value_file_threshold=1, block_cache_bytes=0) as db:
+        db.put_many(values)
+        db.flush()
+        with knobs({f"_ext.base.crc32c.{name}_MIN": NEVER for name in without}):
+            assert dict(db.scan()) == values  # Reading a value file copies the bytes while it checks them.
+            for data in values.values():
+                assert crc32c(data, 0x89ABCDEF) == google_crc32c.extend(0x89ABCDEF, data)
 
 
 def test_any_buffer_at_any_alignment() -> None:
