@@ -58,6 +58,7 @@ ARGUMENTS = {
     "summaries": "--records 3000 --calls 10 --rounds 1",
     "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",
     "training_set": "--mb 10 --rounds 1 --directory {scratch}",
+    "value_cache": "--rounds 1",
     "watch": "--rounds 1 --puts 3",
     "zstd_cache": "--only counters --rounds 1",
 }

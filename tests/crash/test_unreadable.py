@@ -134,9 +134,9 @@ LONG_READS: dict[str, Callable[[nokv.DB], object]] = {
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [*LONG_READS, "compact", "checkpoint"])
 def test_a_long_value_of_a_block_in_the_cache(path: Path, name: str) -> None:
-    """A long value is copied from the file on every read, so an earlier checksum does not prove it readable."""
+    """A value that is too long for the cache is copied on every read, so an earlier checksum proves nothing."""
     files = Mapped()
-    with nokv.open(path, **PLAIN, value_file_threshold=0, files=files) as db:
+    with nokv.open(path, **PLAIN, value_file_threshold=0, files=files, block_cache_bytes=1 << 20) as db:
         for read in LONG_READS.values():
             assert read(db) == b"x" * 300_000
         data = files.maps[str(table_of(path))]

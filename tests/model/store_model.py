@@ -13,7 +13,8 @@ import nokv
 KEYS = st.one_of(
     st.binary(max_size=3), st.sampled_from([b"a", b"ab", b"b", b"b\x00", b"b\xff", b"\xff", b"\xff\xff", b"k" * 300])
 )
-VALUES = st.one_of(st.binary(max_size=20), st.integers(0, 700).map(lambda n: bytes([n % 251]) * n))
+SIZES = st.one_of(st.integers(0, 700), st.integers(0, 700), st.sampled_from([4095, 4096, 9000]))
+VALUES = st.one_of(st.binary(max_size=20), SIZES.map(lambda n: bytes([n % 251]) * n))
 FAMILIES = ("", "lock", "other")
 FAMILY = st.sampled_from(FAMILIES)
 TICK_MS = 3_600_000

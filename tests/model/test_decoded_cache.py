@@ -94,17 +94,17 @@ def test_popular_keys_enter_a_full_cache_and_outlast_scans(tmp_path, shape):
         misses_of(db, model, model)
         popular = random.Random(1).sample(list(model), 4)
         assert misses_of(db, model, popular * 200) > 0
-        before = db.stats()["cache"]
+        before = stat(db, "used_bytes")
         assert dict(db.scan()) == dict(db.scan(reverse=True)) == model
-        assert db.stats()["cache"] == before
+        assert stat(db, "used_bytes") == before
         assert misses_of(db, model, popular) == 0
         assert CAPACITY // 2 < stat(db, "used_bytes") <= CAPACITY
 
 
-@pytest.mark.parametrize("options", [{"value_file_threshold": 2000}, ZSTD | {"block_cache_bytes": 0}])
+@pytest.mark.parametrize("options", [{"value_file_threshold": 2000}, ZSTD])
 @pytest.mark.parametrize("shape", ["records", "value files"])
-def test_nothing_is_cached_without_zstd_or_without_room(tmp_path, shape, options):
-    with nokv.open(tmp_path, **options) as db, knobs({"_ext.sst.pointread.GETS_BEFORE_INDEX": 1 << 20}):
+def test_nothing_is_cached_without_room(tmp_path, shape, options):
+    with nokv.open(tmp_path, block_cache_bytes=0, **options) as db:
         model = fill(db, shape)
         misses_of(db, model, [*model, *model])
         assert stat(db, "used_bytes") == stat(db, "hits") == 0
@@ -128,8 +128,12 @@ def test_frames_share_the_capacity_with_old_blocks_and_hash_indexes():
 
 
 @pytest.mark.counted
-@every_shape
-def test_threads_and_forked_children_read_while_frames_and_files_are_replaced(tmp_path, shape):
+@pytest.mark.parametrize(
+    ("shape", "options"),
+    [*((shape, ZSTD) for shape in SHAPES), ("value files", {"durability": "process"})],
+    ids=[*SHAPES, "single values"],
+)
+def test_threads_and_forked_children_read_while_frames_and_files_are_replaced(tmp_path, shape, options):
     done = threading.Event()
 
     def read(rng):
@@ -152,10 +156,10 @@ def test_threads_and_forked_children_read_while_frames_and_files_are_replaced(tm
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(warnings.catch_warnings(action="ignore", category=DeprecationWarning))  # about the fork
-        stack.enter_context(knobs({ADMIT_EVERY: 2}))
+        stack.enter_context(knobs({ADMIT_EVERY: 2, "_ext.sst.blockcache.SHARED_BYTES_MIN": 2900}))
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         sys.setswitchinterval(1e-4)
-        db = stack.enter_context(nokv.open(tmp_path, block_cache_bytes=CAPACITY, **ZSTD))
+        db = stack.enter_context(nokv.open(tmp_path, block_cache_bytes=CAPACITY, **options))
         model = fill(db, shape)
         keys = list(model)
         pool = stack.enter_context(ThreadPoolExecutor(3))
@@ -268,7 +272,11 @@ def growth_of_readers(path, capacity):
 @own_allocator
 @pytest.mark.long(ci=True)
 @pytest.mark.skipif(not LINUX, reason="this reads /proc")
-@pytest.mark.parametrize(("keys", "words"), [(200, (9000, 25_000)), (2000, (1000, 2000))], ids=["large", "small"])
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [(200, (9000, 25_000)), (500, (4096, 8192)), (2000, (1000, 2000))],
+    ids=["large", "medium", "small"],
+)
 def test_threads_that_evict_each_others_frames_stay_within_the_capacity(tmp_path, keys, words):
     capacity, rng = 8 << 20, random.Random(0)
     with nokv.open(tmp_path, **ZSTD) as db:

@@ -36,7 +36,7 @@ class EngineModel(StoreModel):
     @initialize(
         write_buffer_bytes=st.sampled_from([4096, 20000, 1 << 20]),
         wal_segment_bytes=st.sampled_from([1024, 8192, 1 << 20]),
-        compression=st.sampled_from(["none", "zstd"]),
+        compression=st.sampled_from(["none", "lz4", "zstd"]),
         l0_files_trigger=st.sampled_from([2, 4]),
         level_base_bytes=st.sampled_from([300, 4096, 1 << 20]),
         level_growth=st.sampled_from([2, 10]),
@@ -44,6 +44,7 @@ class EngineModel(StoreModel):
         bloom_bits=st.sampled_from([0, 10]),
         block_bytes=st.sampled_from([64, 256, 4096]),
         value_file_threshold=st.sampled_from([0, 1, 60, 64 << 10]),
+        block_cache_bytes=st.sampled_from([8192, 100_000, 128 << 20]),
         value_file_bytes=st.sampled_from([1024, 1 << 20]),
         inline=st.booleans(),
         drawn=st.integers(0, 1 << 32).map(lambda seed: draw(seed, ENGINE)),

@@ -65,6 +65,7 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 from nokv._ext.sst.residency cimport read_clock
+from nokv._ext.sst.tablecursor cimport long_value, may_be_long
 from nokv._ext.typed.packed cimport pack_row, packed_size
 from nokv._ext.typed.tokens cimport Span
 
@@ -674,10 +675,14 @@ cdef class Scan:
     cdef object _item(self, Cursor* c, size_t size, int kind):
         """Return the item for the cursor's entry, which is visible, or None if it is deleted or has expired."""
         cdef const uint8_t* key = c.key.data
-        cdef object user_value
+        cdef object user_value = None
         cdef int live
         cdef size_t start = min(1 + self.trim_bytes, size)
-        if self.values or kind != KIND_PUT:
+        if self.values and not self.only_counts and not self.packs and may_be_long(c):
+            user_value = long_value(c.packed_in)
+        if user_value is not None:
+            spend(<size_t>PyBytes_GET_SIZE(user_value))
+        elif self.values or kind != KIND_PUT:
             self._load_value(c)
         cdef Slice value = c.value
         if kind != KIND_PUT:
@@ -692,7 +697,8 @@ cdef class Scan:
             return self._packed_item(Span(<const char*>key + start, size - start), kind, &value)
         if not self.values:
             return PyBytes_FromStringAndSize(<const char*>key + start, <Py_ssize_t>(size - start))
-        user_value = self.core.user_value(self.view, kind, &value)
+        if user_value is None:
+            user_value = self.core.user_value(self.view, kind, &value)
         self.chunk_bytes += <size_t>PyBytes_GET_SIZE(user_value)
         if not self.keys:
             return user_value
@@ -737,7 +743,7 @@ cdef class Scan:
             # Pass versions that are too new, and those of the key that was handled last.
             if sequence_of(trailer) <= sequence and not is_repeated:
                 last_size = size
-                if kind_of(trailer) == KIND_PUT and pairs:
+                if kind_of(trailer) == KIND_PUT and pairs and not may_be_long(c):
                     # The common case. The pair's own key serves as `last`, which saves a copy.
                     self._load_value(c)
                     item = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
@@ -804,7 +810,7 @@ cdef class Scan:
                 trailer = read_trailer(key + size)
                 if sequence_of(trailer) <= self.sequence and not merge_has_newer(c, self.sequence):
                     candidate = None            # free the older version's pair first, so that `make_pair` can reuse it
-                    if kind_of(trailer) == KIND_PUT and pairs:
+                    if kind_of(trailer) == KIND_PUT and pairs and not may_be_long(c):
                         self._load_value(c)
                         candidate = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                         self.chunk_bytes += c.value.size

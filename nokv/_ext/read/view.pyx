@@ -26,6 +26,7 @@ from nokv._ext.base.batch cimport KEY_BYTES_MAX, as_bytes
 from nokv._ext.base.budget cimport UNCOUNTED_BYTES_MAX, spend
 from nokv._ext.runtime.ownership cimport disown
 from nokv._ext.sst.blockcache cimport CachedBlock, hold_block, release_block
+from nokv._ext.sst.cachedvalue cimport shared_value
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
     EXPIRY_SIZE,
@@ -430,7 +431,12 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
     `found` is FOUND, NOT_FOUND or a negative CursorStatus, and `pin` is the borrowed block that holds `value`, or NULL."""
     cdef int alive
     if found == FOUND and kind == KIND_PUT:
-        return True if default is UNREAD else copy_value(value)
+        if default is UNREAD:
+            return True
+        if shared_value(pin) == NULL:
+            return copy_value(value)
+        spend(value.size)                   # a server goes on to copy the value
+        return <object>shared_value(pin)
     if found == NOT_FOUND:
         return default
     if found < 0:

@@ -1,13 +1,14 @@
 """The block cache: a list of blocks from newest to oldest, guarded by the GIL.
 
-A block is an expanded block of table format 1 or 2, or a frame of zstd that a get has decoded: a group of format 4, or a value
-of a value file. All other data is read from the page cache. Hash indexes in memory (memoryindex.pxd) share the capacity.
+A block is an expanded block of table format 1 or 2, or a *frame*: a group of zstd that a get has decoded (cachedgroup.pxd), or a
+single value (cachedvalue.pxd). All other data is read from the page cache. Hash indexes in memory (memoryindex.pxd) share the
+capacity.
 
 A hit only marks the block's `Home`. When the cache exceeds its capacity, it walks the list from the old end. A block that was
 used since the last walk gets a second chance, and any other is evicted.
 
 A table of format 1 or 2 has a `Home` for each block. Frames are too many for that, so each file has a hash table of those that
-are cached. Scans and compactions neither add nor mark frames. A full cache admits only a random few of the frames that miss.
+are cached. Scans evict no frames, and compactions do not use them. A full cache admits only a random few of the frames that miss.
 A popular one soon gets in, while gets that are spread over far more data seldom pay for a copy and an eviction.
 
 A point read borrows a block and copies the value before it releases the GIL, so it needs no reference count. An evicted block
@@ -16,15 +17,27 @@ therefore waits in a list, the *limbo*, and is freed only when the next block is
 glibc gives each thread a heap of its own, and keeps freed memory in the heap that it came from. If threads simply freed each
 other's frames and allocated new ones, each heap would grow to the whole capacity. So a small frame that is evicted becomes a
 spare for the next one of its size class. A large frame is a mapping of its own, and any other frame that is freed gives its
-pages back to the system.
+pages back to the system, as does its bytes object.
 """
 
+from cpython.object cimport PyObject
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from posix.mman cimport MAP_ANON, MAP_FAILED, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, munmap
 from posix.unistd cimport _SC_PAGESIZE, sysconf
 
 from nokv._ext.runtime.lock cimport is_reading
+from nokv._ext.sst.frames cimport (
+    FRAME_BYTES_MAX,
+    FRAME_DIVISOR,
+    ValueRules,
+    count_lookup,
+    load_shared,
+    nokv_load_relaxed,
+    nokv_store_relaxed,
+    spread,
+    store_shared,
+)
 
 cdef extern from *:
     """
@@ -34,15 +47,16 @@ cdef extern from *:
         void* volatile piece = malloc(4u << 20);
         free(piece);
     }
-
-    #define nokv_load_relaxed(number) __atomic_load_n(number, __ATOMIC_RELAXED)
-    #define nokv_store_relaxed(number, value) __atomic_store_n(number, value, __ATOMIC_RELAXED)
-    #define nokv_increment(number) ((void)__atomic_add_fetch(number, 1, __ATOMIC_RELAXED))
     """
-    uint64_t nokv_load_relaxed(const uint64_t* number) noexcept nogil
-    void nokv_store_relaxed(uint64_t* number, uint64_t value) noexcept nogil
-    void nokv_increment(uint64_t* number) noexcept nogil
     void nokv_keep_freed_memory() noexcept nogil
+
+cdef extern from "Python.h" nogil:      # These need the GIL, but run no Python code for a bytes object.
+    char* PyBytes_AS_STRING(PyObject* value)
+    Py_ssize_t PyBytes_GET_SIZE(PyObject* value)
+    void Py_DECREF(PyObject* value)
+
+cdef extern from "pairs.h":
+    bint nokv_is_unused(PyObject* value) noexcept nogil
 
 cdef extern from "pages.h":
     void nokv_unmap_pages(void* start, size_t size) noexcept nogil
@@ -50,8 +64,6 @@ cdef extern from "pages.h":
 cdef enum:
     FIRST_HITS = 8                      # A store that was just opened is warm (residency.pyx) after this many hits in a row.
     SECOND_CHANCES_MAX = 1024           # Limit for one eviction pass, which would otherwise walk the whole list if all blocks are in use.
-    FRAME_BYTES_MAX = 4 << 20           # A frame is copied with the GIL, which takes about a millisecond for this size.
-    FRAME_DIVISOR = 8                   # One frame may take at most capacity / FRAME_DIVISOR.
     SPARES_DIVISOR = 8                  # Spares may take capacity / SPARES_DIVISOR, in addition to the capacity.
     BUCKETS_PER_FRAME_MAX = 4           # A hash table with more buckets than this for each frame shrinks.
     SMALL_FRAME_BYTES = 64 << 10        # Frames up to this size have size classes, and are reused as spares.
@@ -63,18 +75,20 @@ cdef enum:
 
 cdef size_t PAGE_BYTES = sysconf(_SC_PAGESIZE)
 cdef uint64_t ADMIT_EVERY = 16          # a full cache admits one in this many frames, on average
-_KNOBS = {"ADMIT_EVERY": <size_t>&ADMIT_EVERY}
+cdef size_t SHARED_BYTES_MIN = 32768    # Too much of a smaller bytes object is in partial pages, which its eviction cannot give back.
+_KNOBS = {"ADMIT_EVERY": <size_t>&ADMIT_EVERY, "SHARED_BYTES_MIN": <size_t>&SHARED_BYTES_MIN}
 
 cdef struct Frame:                      # its contents follow it
-    CachedBlock block
+    CachedBlock block                   # its size includes that of the frame's bytes object, if it has one
     DecodedFrames* owner
     Home home
     Frame* next                         # in its bucket, or among the spares
-    uint64_t offset                     # in the file
+    uint64_t offset                     # in the file, or the name of a cached value
     size_t size                         # of the contents
 
 cdef struct Cache:                      # CacheData with the fields that only this module needs
     CacheData data
+    ValueRules rules                    # cachedvalue.pxd expects it right after `data`
     size_t spare_bytes                  # the total size of `spares`
     int trimmed_class                   # the class that has lost a spare last
     Frame* spares[SIZE_CLASSES]
@@ -197,7 +211,7 @@ cdef void cache_forget(CacheData* cache, Home* homes, size_t count) noexcept nog
             release_block(block)
 
 
-# -- frames of zstd ---------------------------------------------------------------------------------------------------
+# -- frames -----------------------------------------------------------------------------------------------------------
 cdef CachedBlock* find_decoded(CacheData* cache, const DecodedFrames* frames, uint64_t offset, Slice* contents) noexcept nogil:
     nokv_assert_gil()
     cdef Frame* frame = find_frame(frames, offset)
@@ -241,6 +255,7 @@ cdef uint8_t* add_decoded(CacheData* cache, DecodedFrames* frames, uint64_t offs
     frame.owner = frames
     frame.offset = offset
     frame.size = size
+    store_shared(frame.block.prefix, NULL)
     insert_block(cache, &frame.home, &frame.block)
     enter_bucket(frame)
     frames.count += 1
@@ -299,6 +314,12 @@ cdef void release_frame(Cache* cache, Frame* frame) noexcept nogil:
     """Free a frame that has left the cache and that no get holds, or keep it as a spare."""
     cdef size_t size = frame.size
     cdef int class_number = size_class(&size)
+    cdef PyObject* value = load_shared(frame.block.prefix)
+    if value != NULL:
+        if nokv_is_unused(value):
+            return_pages(PyBytes_AS_STRING(value), <size_t>PyBytes_GET_SIZE(value))
+        Py_DECREF(value)
+        frame.block.size = charge_for(frame.size)
     if is_mapped(cache, size):
         munmap(frame, sizeof(Frame) + size)
     elif class_number == NO_SIZE_CLASS:
@@ -326,33 +347,23 @@ cdef void trim_spares(Cache* cache, size_t bytes_max) noexcept nogil:
 
 
 cdef void free_frame(Frame* frame) noexcept nogil:
-    """Free a frame that came from malloc. First give the whole pages within it back to the system, which glibc would not do."""
-    cdef size_t start = (<size_t>(frame + 1) + PAGE_BYTES - 1) & ~(PAGE_BYTES - 1)
-    cdef size_t end = (<size_t>(frame + 1) + frame.size) & ~(PAGE_BYTES - 1)
-    if start < end:
-        nokv_unmap_pages(<void*>start, end - start)
+    """Free a frame that came from malloc."""
+    return_pages(frame + 1, frame.size)
     free(frame)
 
 
-cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
-    """Count a hit or a miss. Only readers that run side by side pay for an atomic addition."""
-    if is_reading():
-        nokv_increment(counter)
-    else:
-        counter[0] += 1
+cdef void return_pages(void* data, size_t size) noexcept nogil:
+    """Give the whole pages within these bytes back to the system before they are freed, which glibc would not do."""
+    cdef size_t start = (<size_t>data + PAGE_BYTES - 1) & ~(PAGE_BYTES - 1)
+    cdef size_t end = (<size_t>data + size) & ~(PAGE_BYTES - 1)
+    if start < end:
+        nokv_unmap_pages(<void*>start, end - start)
 
 
 cdef inline size_t charge_for(size_t size) noexcept nogil:
     """Return the memory that a frame with contents of this size takes, including its share of the hash table."""
     size_class(&size)                   # this rounds `size` up
     return sizeof(Frame) + size + BUCKETS_PER_FRAME_MAX * sizeof(void*)
-
-
-cdef inline uint64_t spread(uint64_t number, uint64_t limit) noexcept nogil:
-    """Return a hash of `number` that is below `limit`, which has at most 32 bits."""
-    # Two multiplications by 2 ** 64 / the golden ratio mix the bits. The top 32 of them are then scaled to the limit.
-    number *= 0x9E3779B97F4A7C15ULL
-    return ((number ^ number >> 32) * 0x9E3779B97F4A7C15ULL >> 32) * limit >> 32
 
 
 cdef inline Frame** bucket_of(const DecodedFrames* frames, uint64_t offset) noexcept nogil:
@@ -415,6 +426,7 @@ cdef class BlockCache:
             raise MemoryError
         self.data.residency.hits_needed = FIRST_HITS
         self.data.capacity = capacity_bytes
+        (<Cache*>self.data).rules.shared_bytes_min = SHARED_BYTES_MIN
 
     def __dealloc__(self):
         if self.data == NULL:
@@ -423,6 +435,7 @@ cdef class BlockCache:
         empty_limbo(self.data)
         trim_spares(<Cache*>self.data, 0)
         release_block(self.data.scratch)
+        free((<Cache*>self.data).rules.seen)
         free(self.data)
 
     def stats(self):

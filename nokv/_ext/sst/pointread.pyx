@@ -12,8 +12,9 @@ The first two are only hints: a hit counts if the group's checksum matches and t
 return UNDECIDED, and the seek gives the final answer or reports the damage. So neither the hash index nor the directory needs a
 check before it is used. A table without a hash index gets one in memory if it is read often (memoryindex.pxd).
 
-Decompressing a group of zstd takes most of a read, so the block cache keeps such groups (cachedgroup.pxd). A value that has to
-be unpacked or put together goes into a scratch buffer, which the caller borrows as it would a cached block.
+Decompressing a group of zstd takes most of a read, so the block cache keeps such groups (cachedgroup.pxd). Of any other table it
+keeps long values that are read again (cachedvalue.pxd), and a get looks for those first. A value that has to be unpacked or put
+together goes into a scratch buffer, which the caller borrows as it would a cached block.
 
 In formats 1 and 2, a read searches the index and then a block from the block cache.
 
@@ -61,6 +62,7 @@ from nokv._ext.sst.block cimport (
 )
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, admits, release_block
 from nokv._ext.sst.cachedgroup cimport cache_group, find_cached_group, skip_deltas
+from nokv._ext.sst.cachedvalue cimport add_value, find_value, get_admits, is_shareable, shared_value
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
     FIELD_KEY_TAIL,
@@ -135,7 +137,8 @@ cdef enum:                              # the results of a lookup; `table_get` r
 # A table's index in memory begins after this many gets for each of its groups. Adding a group costs about as much as two gets,
 # so the whole index costs no more than the gets before it, and a program that reads little pays nothing.
 cdef uint64_t GETS_BEFORE_INDEX = 2
-_KNOBS = {"GETS_BEFORE_INDEX": <size_t>&GETS_BEFORE_INDEX}
+cdef size_t CACHED_BYTES_MIN = 512      # a shorter value is unpacked about as fast as the block cache finds it
+_KNOBS = {"GETS_BEFORE_INDEX": <size_t>&GETS_BEFORE_INDEX, "CACHED_BYTES_MIN": <size_t>&CACHED_BYTES_MIN}
 
 cdef struct Get:                        # the arguments and the results of one point read
     Slice key                           # family || user key
@@ -158,7 +161,14 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
     # All entries of an ingested table have its global sequence, so an older reader sees none of them.
     cdef bint is_too_new = t.has_global_sequence and t.global_sequence > sequence
     if (passed_filter or filter_may_hold(t.filter, t.filter_lines, hash)) and not is_too_new:
-        result = get_record(t, &get, hash, lead) if t.has_records else get_from_block(t, &get)
+        if not t.has_records:
+            result = get_from_block(t, &get)
+        elif t.decoded.count and not t.has_zstd and get_cached(t, &get, hash):
+            result = FOUND
+        else:
+            result = get_record(t, &get, hash, lead)
+            if result == FOUND and get.value.size >= CACHED_BYTES_MIN:
+                result = offer_value(t, &get, hash)
     if result < 0:
         return result
 
@@ -200,6 +210,34 @@ cdef inline Lead lead_to_block(const TableData* t, Slice key) noexcept nogil:
 
 
 # -- formats 3 and 4 --------------------------------------------------------------------------------------------------
+cdef bint get_cached(TableData* t, Get* get, uint64_t hash) noexcept nogil:
+    """Return True if the block cache has the key's newest version in this table, and the reader sees it."""
+    if has_hash_index(t):               # a miss needs this next, so the two waits for memory overlap
+        prefetch_lines(slot_window(t, hash), 1)
+    cdef CachedBlock* block = find_value(t.cache, &t.decoded, hash, get.key, &get.version, &get.value)
+    if block == NULL or sequence_of(get.version) > get.sequence:
+        return False
+    get.pin = block
+    if shared_value(block) == NULL:
+        prefetch_lines(get.value.data, min(get.value.size // CACHE_LINE + 1, <size_t>LONG_GROUP_LINES))
+    return True
+
+
+cdef int offer_value(TableData* t, const Get* get, uint64_t hash) noexcept nogil:
+    """Offer the value that a get has read from the file to the block cache. Return FOUND or CURSOR_NOT_IN_MEMORY."""
+    # A reader with an older sequence may have passed a newer version of the key.
+    if t.has_zstd or get.sequence < t.newest_sequence:
+        return FOUND
+    # Without a pin, the value is plain in the file. Copying it from the cache instead would gain nothing.
+    if get.pin == NULL and not is_shareable(t.cache, get.version, get.value.size):
+        return FOUND
+    if get_admits(t.cache, &t.decoded, hash, get.value.size):
+        if is_reading():
+            return CURSOR_NOT_IN_MEMORY                 # the caller repeats the get with the engine lock
+        add_value(t.cache, &t.decoded, hash, get.key, get.version, get.value, NULL)
+    return FOUND
+
+
 cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* lead) noexcept nogil:
     """Look the key up in a table of format 3 or 4, trying the three ways in turn."""
     cdef uint8_t[TRAILER_SIZE] trailer
@@ -279,6 +317,7 @@ cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nog
     scratch = slot[0] = <CachedBlock*>malloc(sizeof(CachedBlock) + size)
     if scratch != NULL:
         scratch.references = 1
+        scratch.count = 1               # it is no frame; see `shared_value`
         scratch.size = size
     return scratch
 

@@ -15,6 +15,8 @@ A function that finds damage records its offset in TableData and returns CURSOR_
 Corruption error.
 """
 
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
@@ -39,9 +41,12 @@ from nokv._ext.sst.block cimport (
     read_block,
 )
 from nokv._ext.sst.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
-from nokv._ext.base.cursor cimport CACHE_LINE, CURSOR_OK, TRAILER_SIZE, Cursor, CursorOps, Slice, compare_bytes
-from nokv._ext.sst.groups cimport TAG_PACKED, is_lz77, plain_part, unpacked_size
+from nokv._ext.base.cursor cimport CACHE_LINE, CURSOR_OK, KIND_PUT, TRAILER_SIZE, Cursor, CursorOps, Slice, compare_bytes, kind_of
+from nokv._ext.base.filter cimport filter_hash
+from nokv._ext.sst.cachedvalue cimport add_value, find_value, scan_admits, value_of
+from nokv._ext.sst.groups cimport GROUP_CONTINUED, TAG_PACKED, is_lz77, plain_part, unpack_value, unpacked_size
 from nokv._ext.sst.records cimport (
+    Item,
     Walk,
     prefetch_directory,
     prefetch_group,
@@ -401,7 +406,7 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
             walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)
         elif tc.cached and w.item.record.tag & TAG_PACKED:
             # A scan may skip this entry, so leave the unpacking to load_value.
-            tc.base.value = Slice(NULL, 0)
+            tc.base.value = Slice(w.item.record.stored.data, 0)         # see `may_be_long`
             tc.base.packed_in = &tc.base
         else:
             status = walk_value(w, &tc.base.value)
@@ -412,6 +417,38 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
 
 cdef int records_unpack(Cursor* self, Slice* value) noexcept nogil:
     return walk_value(&(<TableCursor*>self.impl).walk, value)
+
+
+cdef bytes long_value(Cursor* c):
+    cdef Walk* w = &(<TableCursor*>c.impl).walk
+    cdef TableData* t = w.table
+    cdef Slice contents, key = Slice(walk_key(w), w.item.key_size)
+    cdef uint64_t version = 0
+    cdef size_t size = 0
+    if w.item.record.is_delta or kind_of(w.item.version) != KIND_PUT or t.has_zstd \
+            or unpacked_size(t, &w.group, &w.item.record, &size) != CURSOR_OK or not is_lz77(t.has_format_4, size):
+        return None
+    cdef uint64_t hash = filter_hash(key.data, key.size)
+    cdef CachedBlock* block = find_value(t.cache, &t.decoded, hash, key, &version, &contents)
+    if block != NULL and version == w.item.version:
+        return value_of(block, contents)
+
+    # Unlike a dictionary of symbols, LZ77 writes nothing past the end of the value.
+    cdef bytes value = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
+    cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(value)
+    if unpack_value(t, &w.group, &w.item.record, out, size) != CURSOR_OK:
+        return None
+    if is_newest_version(w) and scan_admits(t.cache, &t.decoded, hash, key, size):
+        add_value(t.cache, &t.decoded, hash, key, w.item.version, Slice(out, size), <PyObject*>value)
+    return value
+
+
+cdef inline bint is_newest_version(const Walk* w) noexcept nogil:
+    """Return True if the table has no newer version of the current record's key."""
+    if <uint8_t*>w.item == w.items.data:
+        return not w.group.flags & GROUP_CONTINUED
+    cdef const Item* before = w.item - 1
+    return compare_bytes(w.keys.data + before.key_at, before.key_size, walk_key(w), w.item.key_size) != 0
 
 
 cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:

@@ -39,10 +39,10 @@ cdef struct Tallies:                    # a few counters by file number
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil     # CURSOR_OK or CURSOR_NO_MEMORY
 cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil    # returns False if it is malformed
 
-# Return the user's value after verifying its checksum. `stored` is a reference without an expiry, and `values` holds
-# the value files of the view's Version.
+# Return the user's value for a scan, from the block cache or after verifying its checksum. `stored` is a reference without an
+# expiry, and `values` holds the value files of the view's Version. No block may be borrowed.
 cdef bytes read_value(dict values, const Slice* stored)
-# Do the same for a get, which keeps values of zstd in the block cache. No block may be borrowed.
+# Do the same for a get, which may evict other blocks to make room for the value.
 cdef bytes get_value(dict values, const Slice* stored)
 
 cdef class ValueFile:

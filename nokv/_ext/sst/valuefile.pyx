@@ -22,6 +22,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
+from cpython.object cimport PyObject
 from libc.errno cimport EIO
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
@@ -57,7 +58,8 @@ from nokv._ext.base.lz77 cimport lz77_compress, lz77_decompress
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.runtime.ownership cimport disown, disown_buffer, disown_slice
 from nokv._ext.sst.block cimport LZ77_SIZE_MIN
-from nokv._ext.sst.blockcache cimport add_decoded, admits, find_decoded, forget_decoded
+from nokv._ext.sst.blockcache cimport CachedBlock, admits, forget_decoded
+from nokv._ext.sst.cachedvalue cimport add_value, find_value, get_admits, scan_admits, value_of
 from nokv._ext.sst.residency cimport are_known, forget_faults, mark_known, may_wait, new_runs, notice_evictions, read_clock
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
@@ -226,17 +228,13 @@ def request_values(dict values not None, list entries not None):
             request(file, &ref)
 
 
-cdef bytes read_value(dict values, const Slice* stored):
+cdef bytes read_from_file(ValueFile file, Reference ref):
     """Read, check and decompress the value that a reference names. This releases the GIL, because it may be on the disk."""
-    cdef Reference ref
     cdef bytes value
     cdef uint8_t* out
     cdef uint32_t crc = 0
     cdef size_t size
     cdef int status
-    if not read_reference(stored, &ref):
-        raise Corruption("a reference to a value file is malformed")
-    cdef ValueFile file = file_of(values, &ref)
     cdef const uint8_t* data = file.base + ref.offset
     spend(ref.size)
     cdef bint in_memory = is_in_memory(file, &ref)
@@ -276,44 +274,59 @@ cdef bytes read_value(dict values, const Slice* stored):
     return value
 
 
-cdef bytes get_value(dict values, const Slice* stored):
-    """Like `read_value`, but keep values of zstd in the block cache, because decoding them is slow."""
+cdef inline Reference parsed(const Slice* stored) except *:
     cdef Reference ref
-    cdef Slice cached
-    cdef uint8_t* room
-    if stored.size == 0 or stored.data[0] != FORM_ZSTD or not read_reference(stored, &ref):
-        return read_value(values, stored)
+    if not read_reference(stored, &ref):
+        raise Corruption("a reference to a value file is malformed")
+    return ref
+
+
+cdef bytes read_through_cache(dict values, const Slice* stored, bint is_get):
+    """Return a value from the block cache, or else read it and offer it to the cache. Only a get may evict other values."""
+    cdef Reference ref = parsed(stored)
     cdef ValueFile file = file_of(values, &ref)
+    cdef Slice contents, no_key = Slice(stored.data, 0)
+    cdef uint64_t version = 0
+    cdef bint admitted
     if file.cache is None:
-        return read_value(values, stored)
-    if find_decoded(file.cache.data, &file.decoded, ref.offset, &cached) != NULL:
-        spend(cached.size)
-        return PyBytes_FromStringAndSize(<const char*>cached.data, <Py_ssize_t>cached.size)
-    cdef bytes value = read_value(values, stored)
-    if admits(file.cache.data, len(value)):
-        room = add_decoded(file.cache.data, &file.decoded, ref.offset, len(value))
-        if room != NULL:
-            memcpy(room, PyBytes_AS_STRING(value), len(value))
+        return read_from_file(file, ref)
+    cdef CachedBlock* block = find_value(file.cache.data, &file.decoded, ref.offset, no_key, &version, &contents)
+    if block != NULL:
+        spend(contents.size)
+        return value_of(block, contents)
+    cdef bytes value = read_from_file(file, ref)
+    contents = Slice(<const uint8_t*>PyBytes_AS_STRING(value), len(value))
+    if not is_get:
+        admitted = scan_admits(file.cache.data, &file.decoded, ref.offset, no_key, contents.size)
+    elif ref.form == FORM_ZSTD:         # decoding it is so slow that a get does not wait for a second read
+        admitted = admits(file.cache.data, contents.size)
+    else:
+        admitted = get_admits(file.cache.data, &file.decoded, ref.offset, contents.size)
+    if admitted:
+        add_value(file.cache.data, &file.decoded, ref.offset, no_key, KIND_PUT, contents, <PyObject*>value)
     return value
+
+
+cdef bytes read_value(dict values, const Slice* stored):
+    return read_through_cache(values, stored, is_get=False)
+
+
+cdef bytes get_value(dict values, const Slice* stored):
+    return read_through_cache(values, stored, is_get=True)
 
 
 def decode_reference(bytes stored not None):
     """Return (file number, offset, stored size, crc) of a reference. Raise Corruption if it is malformed."""
-    cdef Slice s
-    cdef Reference ref
-    s.data = <const uint8_t*>PyBytes_AS_STRING(stored)
-    s.size = len(stored)
-    if not read_reference(&s, &ref):
-        raise Corruption("a reference to a value file is malformed")
+    cdef Slice s = Slice(<const uint8_t*>PyBytes_AS_STRING(stored), len(stored))
+    cdef Reference ref = parsed(&s)
     return ref.number, ref.offset, ref.size, ref.crc
 
 
 def resolve_reference(dict values not None, bytes stored not None):
-    """Return the value that a reference points to."""
-    cdef Slice s
-    s.data = <const uint8_t*>PyBytes_AS_STRING(stored)
-    s.size = len(stored)
-    return read_value(values, &s)
+    """Return the value that a reference points to, from its file and never from the block cache."""
+    cdef Slice s = Slice(<const uint8_t*>PyBytes_AS_STRING(stored), len(stored))
+    cdef Reference ref = parsed(&s)
+    return read_from_file(file_of(values, &ref), ref)
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------

@@ -324,7 +324,7 @@ def test_reading_a_whole_table_does_not_take_its_pages_from_other_readers(cold):
 @linux
 def test_an_evicted_large_value_is_known_to_need_the_disk(tmp_path):
     value = Random(1).randbytes(300_000)
-    with nokv.open(tmp_path) as db:
+    with nokv.open(tmp_path, block_cache_bytes=0) as db:
         db.put(b"k", value)
         db.flush()
         assert db.get(b"k") == value == outcome_without_waiting(partial(db.get, b"k"))

@@ -509,7 +509,7 @@ async def _run_coordinator(config: CoordinatorConfig, daemon: DaemonOptions, clu
     "--cache-mib",
     type=click.IntRange(1, 1 << 24),
     show_default="the engine's",
-    help="Size of the block cache, in MiB. Without zstd, tables of formats 3 and 4 use at most an eighth of it.",
+    help="Size of the block cache, in MiB. It holds decoded values that are read again.",
 )
 @click.option(
     "--write-buffer-mib",

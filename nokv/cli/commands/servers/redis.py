@@ -63,7 +63,7 @@ SUBCOMMANDS = {
     type=click.IntRange(1),
     default=128,
     show_default=True,
-    help="Size of a directory's block cache, in MiB. Without zstd, table formats 3 and 4 use at most an eighth.",
+    help="Size of a directory's block cache, in MiB. It holds decoded values that are read again.",
 )
 @click.option(
     "--maxmemory",
