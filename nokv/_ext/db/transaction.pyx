@@ -106,6 +106,15 @@ cdef class TransactionCore:
     def _home(self):
         return self._db._home
 
+    # -- what the subclass provides -----------------------------------------------------------------------------------
+    def _commit_checked(self, WriteBatch batch):
+        """Write the batch unless something that was read has changed. This may wait, and raises Conflict."""
+        raise NotImplementedError
+
+    def _unchanged(self):
+        """Raise Conflict if something that was read has been written since the snapshot."""
+        raise NotImplementedError
+
     # -- families -----------------------------------------------------------------------------------------------------
     def _use(self, family):
         """Return the state of a family. Raise Closed if the transaction has ended."""
