@@ -10,10 +10,11 @@ change it raise ReadOnly and Closed as its methods do. Any thread may call them,
 and do not belong on an event loop.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from nokv._ext.base.batch import WriteBatch
+from nokv.api.hidden import RECORDS_FAMILY, declaration_key
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.handles import Snapshot
@@ -153,3 +154,11 @@ def clear_ranges(db: DB, ranges: FamilyRanges) -> None:
     if len(batch):
         db.write(batch, log=False)
         db._writable().writer.flush_soon(db)
+
+
+def declared_families(db: DB, families: Iterable[str]) -> list[str]:
+    """Return those of `families` that have a declaration."""
+    if RECORDS_FAMILY not in db._stored_families():
+        return []
+    hidden = db.family(RECORDS_FAMILY)
+    return [name for name in families if hidden.get(declaration_key(name)) is not None]

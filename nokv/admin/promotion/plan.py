@@ -25,10 +25,10 @@ from nokv.admin.promotion.oversize import check_sizes
 from nokv.admin.promotion.seed import check_seed_names
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID
-from nokv.cluster.raftstore.offline.bootstrap import declared_families
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, read_mode
+from nokv.engine.server_api import declared_families
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Busy, Locked, ModeError, NoKVError, NotFound, UsageError

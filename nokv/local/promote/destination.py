@@ -14,8 +14,8 @@ from nokv.admin.promotion.plan import named_families
 from nokv.admin.promotion.status import status
 from nokv.cluster.control import FORMATS, is_too_old
 from nokv.cluster.coordinator.placement import best_target
-from nokv.cluster.raftstore.offline.bootstrap import declared_families
 from nokv.engine.directory.mode import PREPARING
+from nokv.engine.server_api import declared_families
 from nokv.env.ports import Files
 from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
 from nokv.local.promote.ports import Destination, Host

@@ -21,7 +21,8 @@ from nokv.cluster.raftstore.data.views import promoted_record
 from nokv.cluster.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TERM, ApplyState, LocalMeta, StoreIdent
 from nokv.engine import server_api
 from nokv.engine.db import DB
-from nokv.errors import NotFound, PreconditionFailed
+from nokv.engine.server_api import declared_families
+from nokv.errors import PreconditionFailed
 from nokv.rpc.region import PeerRole, Region
 
 SEED_TS = 1
@@ -31,9 +32,6 @@ SEED_FAMILIES_KEY = versioned_key(CATALOG_KEY, SEED_TS)
 _SEED_HISTORY_KEY = versioned_key(HISTORY_KEY, SEED_TS)
 SEED_KEYS = (SEED_FAMILIES_KEY, _SEED_HISTORY_KEY)
 """The only commit records that a promotion writes."""
-_DECLARATIONS_FAMILY = "nokv:records"
-_DECLARATION_PREFIX = b"d"
-"""The key of a declaration is this prefix, followed by the name of its family."""
 
 
 def is_of_seed(key: bytes, value: bytes) -> bool:
@@ -86,15 +84,6 @@ def write_seed_catalog(
             for name in declared_families(db, families):
                 fence = fence_record(Keyspace(name, db.family(name).id).bounds(b"", b""), SEED_TS)
                 batch.put(fence.key, encode_range(fence), db.family(FAMILY_LOCK))
-
-
-def declared_families(db: DB, families: Sequence[str]) -> list[str]:
-    """Return those of `families` that have a declaration."""
-    try:
-        declarations = db.family(_DECLARATIONS_FAMILY)
-    except NotFound:
-        return []
-    return [name for name in families if declarations.get(_DECLARATION_PREFIX + name.encode()) is not None]
 
 
 def read_seed_catalog(db: DB) -> list[Region]:
