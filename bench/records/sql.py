@@ -12,6 +12,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -100,7 +101,8 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="nokv-bench-") as temporary:
         folder = Path(temporary)
-        prepare(folder, options.records)
+        with ProcessPoolExecutor(1) as pool:  # The peak memory of this process would count for its children.
+            pool.submit(prepare, folder, options.records).result()
         rows = [command(folder, name, options.rounds) for name in QUERIES]
         rows.append(into_pandas(folder, min(options.records, FRAME_ROWS_MAX), options.rounds))
     header = [f"{options.records:,} records", "NoKV, s", "SQLite, s", "times as fast", "NoKV's peak, MiB"]
