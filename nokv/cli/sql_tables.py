@@ -7,6 +7,7 @@ DuckDB would also hand its filters to the scanner, whose comparisons differ from
 table is therefore a view with a LIMIT, below which no optimizer may move a filter.
 """
 
+import re
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -44,6 +45,8 @@ SETTINGS = {
 }
 """With these a query reaches no file, host or extension, and cannot change that. They are applied in this order."""
 QUESTIONS = ("SELECT", "EXPLAIN")
+_QUESTION_START = re.compile(r"[\s(]*(?:select|from|with|pivot|unpivot)\b", re.IGNORECASE)
+"""DuckDB gives any statement with a PIVOT the type MULTI, so only its first word tells whether it is a query."""
 
 
 @contextmanager
@@ -111,8 +114,8 @@ def _check_is_question(connection: Any, query: str) -> None:
     statements = connection.extract_statements(query)
     if len(statements) != 1:
         raise UsageError(f"sql takes one statement, not {len(statements)}", hint="run the command once for each")
-    # DuckDB expands a query with a PIVOT into several statements.
-    if statements[0].type.name not in (*QUESTIONS, "MULTI"):
+    kind = statements[0].type.name
+    if kind not in QUESTIONS and not (kind == "MULTI" and _QUESTION_START.match(query)):
         raise UsageError("sql only reads, so it takes only a SELECT", hint="put, patch, del and import change records")
 
 

@@ -46,6 +46,7 @@ def test_groups_and_joins(ask, monkeypatch):
     assert ask("select project, sum(points) from issues group by 1 order by 1") == [("app", 40200), ("web", 40000)]
     pairs = ask("select a.id, b.id from issues a, issues b where a.id = 2 * b.points and b.project = 'web' order by 1")
     assert pairs == [(2 * n, n) for n in range(1, 200, 2)]
+    assert ask("pivot (select project, points from issues) on project using sum(points)") == [(40200, 40000)]
     joined = (
         'select "key.1", value, count(*) from issues join "team hours" on assignee = "key.0" group by all order by 2'
     )
@@ -87,6 +88,7 @@ def test_every_type_is_printed(place, ask, capsys):
         ("copy issues to '{file}'", "only a SELECT"),
         ("explain analyze copy issues to '{file}'", "reads only the database"),
         ("set enable_external_access = true", "only a SELECT"),
+        ("create table t as pivot issues on project using count(*)", "only a SELECT"),
         ("select 1; select 2", "one statement"),
         ("from read_text('{place}/CURRENT')", "reads only the database"),
         ("from people", "the tables are the declared families: issues, team hours"),
