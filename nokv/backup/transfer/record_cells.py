@@ -274,6 +274,7 @@ def json_reader(kind: Type, *, from_parquet: bool) -> Callable[[Any], str]:
 
     items = None if kind.items is None else json_reader(kind.items, from_parquet=from_parquet)
     record = _record_reader(kind, from_parquet=from_parquet)
+    container: Any = list if kind.name == "list" else dict
 
     def read_nested(cell: Any) -> str:
         value = cell
@@ -285,7 +286,7 @@ def json_reader(kind: Type, *, from_parquet: bool) -> Callable[[Any], str]:
                 raise _misfit(cell, kind, f"write it as JSON, such as {example}") from None
         if value is None and kind.is_optional:
             return "null"
-        if type(value) is not (list if kind.name == "list" else dict):
+        if type(value) is not container:
             raise _misfit(cell, kind)
         if items is None:
             return record(value)
