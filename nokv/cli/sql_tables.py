@@ -131,7 +131,7 @@ def _named_in(query: str, keepers: dict[str, Keeper]) -> list[str]:
         if other != name and name in query:
             if other in query:
                 problem = f"SQL cannot tell the families {other!r} and {name!r} apart"
-                raise UsageError(problem, hint="nokv copy --to-family gives one of them another name")
+                raise UsageError(problem, hint="copy one of them under another name, with --to-family")
             tables[name.lower()] = name
     return list(tables.values())
 
