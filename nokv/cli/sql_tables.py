@@ -27,7 +27,7 @@ try:
     import duckdb
     import pyarrow.dataset
 except ModuleNotFoundError:
-    raise UsageError("sql needs DuckDB and pyarrow", hint='pip install "nokv[sql]"') from None
+    raise UsageError("sql needs DuckDB and pyarrow", hint="pip install duckdb pyarrow") from None
 
 from nokv.api.schema.columns import Columns
 
