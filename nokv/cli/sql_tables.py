@@ -50,17 +50,20 @@ _QUESTION_START = re.compile(r"[\s(]*(?:select|from|with|pivot|unpivot)\b", re.I
 
 
 @contextmanager
-def answer(snapshot: Any, query: str, *, memory_mib: int) -> Iterator[tuple[list[str], Iterator[Any]]]:
+def answer(
+    snapshot: Any, query: str, *, memory_mib: int, after_batch: Callable[[], object] | None = None
+) -> Iterator[tuple[list[str], Iterator[Any]]]:
     """Yield the names of the result's columns, and its record batches, which may be read inside the `with` block.
 
-    Work that needs more than `memory_mib` continues in a private temporary folder."""
+    Work that needs more than `memory_mib` continues in a private temporary folder. `after_batch` is called whenever
+    a scan has delivered a batch."""
     keepers = _declared(snapshot)
     failures: list[BaseException] = []  # DuckDB passes on only the text of a scan's error.
     with tempfile.TemporaryDirectory(prefix="nokv-sql-") as folder, closing(_connect(folder, memory_mib)) as connection:
         try:
             _check_is_question(connection, query)
             for name in _named_in(query, keepers):
-                table = _Table(snapshot.family(name), keepers[name], failures)
+                table = _Table(snapshot.family(name), keepers[name], failures, after_batch)
                 connection.register(name, connection.from_arrow(table).limit(ALL_ROWS))
             with ThreadPoolExecutor(1, "nokv-sql") as pool:
                 call = partial(_interruptibly, pool, connection)
@@ -154,11 +157,14 @@ def _explained(error: Exception, keepers: dict[str, Keeper]) -> UsageError:
 class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
     """One family, with as much of a dataset's interface as DuckDB uses."""
 
-    def __init__(self, family: Any, keeper: Keeper, failures: list[BaseException]) -> None:
+    def __init__(
+        self, family: Any, keeper: Keeper, failures: list[BaseException], after_batch: Callable[[], object] | None
+    ) -> None:
         if keeper.refusal is not None:
             raise keeper.refusal()
         self._family = family
         self._failures = failures
+        self._after_batch = after_batch
         self._columns = Columns(FieldReads(keeper.declaration.schema), ())
         if self._columns.must_learn:
             any(map(self._columns.learn, pages_of(family.scan())))
@@ -175,7 +181,10 @@ class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
 
     def _batches(self, selected: Columns) -> Iterator[Any]:
         try:
-            yield from selected.batches(pages_of(self._family.scan(), may_pack=True))
+            for batch in selected.batches(pages_of(self._family.scan(), may_pack=True)):
+                yield batch
+                if self._after_batch is not None:
+                    self._after_batch()
         except Exception as error:
             self._failures.append(error)
             raise

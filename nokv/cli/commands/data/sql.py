@@ -2,9 +2,10 @@
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import date, time
 from decimal import Decimal
+from functools import partial
 from itertools import batched
 from typing import Any
 
@@ -49,7 +50,7 @@ def sql(query: tuple[str, ...], target: Target, limit: int, memory_mib: int, tim
     with (
         open_data(target, write=False, timeout_s=timeout_s) as db,
         db.snapshot() as snapshot,
-        answer(snapshot, query[0], memory_mib=memory_mib) as (columns, batches),
+        answer(snapshot, query[0], memory_mib=memory_mib, after_batch=_unmapper(db, target)) as (columns, batches),
     ):
         names = _distinct(columns)
         rows = limited(_rows(batches), limit)
@@ -59,6 +60,15 @@ def sql(query: tuple[str, ...], target: Target, limit: int, memory_mib: int, tim
         objects = (dict(zip(names, map(_plain, row), strict=True)) for row in rows)
         # A line of JSON Lines also has `kind`, which may be the name of a column.
         emit_rows("sql", ({"row": row} for row in objects) if output == "jsonl" else objects, output, str)
+
+
+def _unmapper(db: Any, target: Target) -> Callable[[], object] | None:
+    """Return the function that releases the mapped tables of a directory, so that the process does not grow with it."""
+    if target.workdir is None:
+        return None
+    from nokv._ext.cluster.walk import unmap_pages
+
+    return partial(unmap_pages, db)
 
 
 def _distinct(names: list[str]) -> list[str]:
