@@ -84,10 +84,9 @@ def recover(
     versions.with_room = wal.reserve.spend
     arena.trim()  # free the memory that the replay has not used
 
-    # 4. Remove the files that the manifest does not name, but first check that the log begins where it says. Otherwise
-    # the manifest may have lost its last edits, and those files would hold the only copy of some writes.
+    # 4. Remove the files that the manifest does not name, which is safe because the log begins where it says.
+    # Otherwise the manifest may have lost its last edits, and those files would hold the only copy of some writes.
     if not fresh:
-        wal.check_beginning(log_number)
         versions.remove_leftovers()
 
     # 5. Let the log free the segments before the memtable's first one. The manifest which says that their writes are in

@@ -233,6 +233,8 @@ class Wal(WalCore):
         if not create and not log.segments:
             raise missing_log(files, directory)
         check_age(directory, log.highest_number, first_needed)
+        if has_companion and not create:
+            check_beginning(log.segments, log.highest_number, first_needed)
         # With a companion, `create` means that the directory has no manifest. But a segment is freed only after a flush
         # has been recorded in the manifest. So if the oldest segment had a predecessor, the manifest has been lost.
         if create and has_companion and log.segments and log.segments[0].previous != NO_SEGMENT:
@@ -851,10 +853,6 @@ class Wal(WalCore):
         else:
             self._files.remove(info.path)
         self._freed += 1
-
-    def check_beginning(self, log_number: int) -> None:
-        """Raise Corruption if a segment is missing that a manifest with this log number needs."""
-        check_beginning(self._segments, self._highest, log_number)
 
     def segments(self) -> list[int]:
         with self._lock:
