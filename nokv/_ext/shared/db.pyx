@@ -61,6 +61,7 @@ cdef extern from "Python.h":
     int PyGC_Enable()
 
 cdef enum:
+    QUEUED_NS_MAX = 50_000_000          # see `_queued_until_ns`; an interrupt may keep that call from ever being made
     DURABILITY_SYNC = 2                 # every write is synced, unless it says otherwise
     DEFAULT_FAMILY = 0
     NEWEST_SEQUENCE = -1                # in place of a snapshot's sequence
@@ -344,6 +345,7 @@ cdef class SharedCore(Core):
     cdef readonly bint _is_unfinished   # inline writes have left the rest of `after_append` to a thread
     cdef uint64_t unfinished_bytes      # the size of those writes
     cdef bint unfinished_deletes        # they include a delete
+    cdef public uint64_t _queued_until_ns   # 0 unless a `_finish_writes` waits for its thread; it is relied on until this time
     cdef public uint64_t _delete_check_at_ns    # the same for deletes and `_after_delete`
 
     # -- reads --------------------------------------------------------------------------------------------------------
@@ -563,7 +565,9 @@ cdef class SharedCore(Core):
         """Note whether `after_append` has work after an inline write, which must not wait."""
         cdef uint64_t now_ns = nokv_monotonic_ns()
         cdef bint is_paced = self._page is not None and load(&self._page.words.pace) != 0
-        if is_paced or (self.durability and now_ns > self._check_at_ns) or (deletes and now_ns > self._delete_check_at_ns):
+        if not is_paced and now_ns < self._queued_until_ns:     # That call begins after this write, so its checks cover it.
+            self.unfinished_deletes |= deletes
+        elif is_paced or (self.durability and now_ns > self._check_at_ns) or (deletes and now_ns > self._delete_check_at_ns):
             self._is_unfinished = True
             self.unfinished_bytes += size
             self.unfinished_deletes |= deletes
@@ -579,10 +583,12 @@ cdef class SharedCore(Core):
             return None
         self._is_unfinished = self.unfinished_deletes = False
         self.unfinished_bytes = 0
+        self._queued_until_ns = nokv_monotonic_ns() + QUEUED_NS_MAX
         return partial(self._finish_writes, size, deletes)
 
     def _finish_writes(self, uint64_t size, bint deletes):
-        self.after_append(size, deletes, sync=False)
+        self._queued_until_ns = 0
+        self.after_append(size, deletes or self.unfinished_deletes, sync=False)
 
     def _mark(self, uint64_t epoch, int kind, bytes payload not None):
         """Append a record that is not a batch, unless the epoch is over or the log has no room for it now."""

@@ -197,7 +197,7 @@ class SharedDB(SharedCore, DB):
             self._tail.manifest = 0
         self._append_to(None, 0)
         self._names = 0  # the compiled code then reloads the families
-        self._check_at_ns = self._delete_check_at_ns = 0
+        self._check_at_ns = self._delete_check_at_ns = self._queued_until_ns = 0
 
     @property
     def _has_log_failed(self) -> bool:

@@ -93,3 +93,23 @@ async def test_a_snapshot_misses_the_later_writes_of_others_if_no_flush_is_neede
             snapshot = db.snapshot()
             other.put(b"k", b"new")
             assert await in_block(snapshot) == b"old"
+
+
+async def test_one_thread_finishes_the_inline_writes_that_come_before_it_begins(tmp_path, monkeypatch):
+    """A check of the helper is due every few milliseconds. Each task that writes meanwhile must not ask for its own."""
+    async with nokv.aio.open(tmp_path, shared=True) as db:
+        await db.put(b"k", b"first")
+        host, inner, checks = db._host, db._target, []
+        monkeypatch.setattr(SharedDB, "_after_write", lambda _: checks.append(None))
+
+        def put():
+            assert host.try_put(inner, b"k", b"v", None, None, None, None) is None
+            return host.take_unfinished()
+
+        inner._check_at_ns = 0
+        finish = put()
+        assert inner._queued_until_ns
+        inner._queued_until_ns = 2**63  # however long this test is interrupted
+        assert put() is None
+        finish()
+        assert len(checks) == 1 and put() is not None
