@@ -31,7 +31,7 @@ class _IndexView[K, V]:
 
     def __init__(self, view: View[K, V], index: IndexCodec) -> None:
         view._check_can_read("an index")
-        self._raw = view.raw
+        self._raw: Any = view.raw
         self._view = view
         self._index = index
 

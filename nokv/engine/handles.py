@@ -203,7 +203,7 @@ class DirectoryMapping(StoredMapping):
         db, family = self._place()
         return cast("Notes", db._notebook.of("plain" if family is None else family.name))
 
-    def _modify[T](
+    def _modify[T](  # type: ignore[override]  # A directory has no other option than `sync`.
         self,
         key: bytes | None,
         change: Change[T],
@@ -213,7 +213,8 @@ class DirectoryMapping(StoredMapping):
         sync: bool | None = None,
     ) -> T:
         db, family = self._place()
-        return run(db, _modified, (key, change, ttl, ttl_ms, family), None, sync)
+        result: T = run(db, _modified, (key, change, ttl, ttl_ms, family), None, sync)
+        return result
 
     def _for_class(self, known: Kind | None, version: int = 0) -> Family:
         """Return a twin whose puts keep the fields that the class `known` lacks, and that ends after this `version`."""
