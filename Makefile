@@ -168,6 +168,7 @@ wheel: build $(VENV)/.wheel
 
 # Each part is a module of bench/. Choose some with, for example, `make bench PARTS="engine.real_data cluster.throughput"`.
 PARTS ?= $(addprefix engine.,real_data steady space cold_reads hot_paths startup shared cache) \
+  $(addprefix records.,dependencies chat ledger indexes declarations) \
   $(addprefix cluster.,throughput rpc watch delay fast_paths counter summaries) gateways.redis_gateway
 ARGS_gateways.redis_gateway := peers
 bench: build $(VENV)/.bench

@@ -72,6 +72,7 @@ class NokvChats:
         )
         self.usage = await self.db.declare("usage", key=(str, date), value=int)
         self.recent = self.heads.index("recent")
+        await self.db.flush()  # This waits for the helper, whose start is no part of the first step.
         self.helper_pid = (await self.db.stats())["shared"]["holder_pid"]
 
     async def append(self, user: str, chat: str, message: Message) -> int:

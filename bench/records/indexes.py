@@ -70,6 +70,7 @@ class NokvTracker:
         self.views = dict(zip(INDEXES, self.each(self._declare, INDEXES), strict=True))
         self.board = self.views["issues"].index("board")
         if shared:
+            self.each(lambda db: db.flush(), [self.db])  # This waits for the start of the helper.
             (stats,) = self.each(lambda db: db.stats(), [self.db])
             self.helper_pid = stats["shared"]["holder_pid"]
 
