@@ -25,20 +25,10 @@ from nokv.cli.words import tokenize
 from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.keytext import format_raw_key
 from tests.e2e.helpers.commands import call, ok
-from tests.unit.records.issues import INDEXES, Issue, Status, issue
-from tests.unit.records.test_checking import write_as_is
+from tests.unit.records.issues import INDEXES, Issue, Status, declare, fill, issue, write_as_is
 
 AT = ("--db", "data")
 ISSUES = ("--family", "issues", *AT)
-
-
-def declare(db):
-    return db.declare("issues", key="id", value=Issue, indexes=INDEXES)
-
-
-def fill(db):
-    records = {n: issue(n, "web" if n % 2 else "app", labels=["a", "b"][: n % 3]) for n in range(1, 13)}
-    declare(db).put_many(records)
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """`check_indexes` finds each way in which an index can disagree with its records."""
 
-import json
 from datetime import timedelta
 
 import nokv
@@ -9,23 +8,9 @@ from nokv.api.hidden import RECORDS_FAMILY, index_prefix
 from nokv.api.schema import checking
 from nokv.api.schema.checking import check_indexes
 from nokv.api.schema.procedures import read_declaration, rebuild_indexes
-from tests.unit.records.issues import declare_issues, entered, issue, resolved
+from tests.unit.records.issues import declare_issues, issue, resolved, write_as_is
 
 HOUR = timedelta(hours=1)
-
-
-async def write_as_is(db, changes, **options):
-    """Change fields of stored issues past their indexes. None deletes one."""
-    family = await resolved(db.family("issues"))
-    async with entered(db.transaction()) as txn:
-        txn._write_as_is()
-        for number, fields in changes.items():
-            key = encode_int(number)
-            if fields is None:
-                txn.delete(key, family=family)
-            else:
-                record = json.loads(await resolved(txn.get(key, family=family)))
-                txn.put(key, json.dumps(record | fields).encode(), family=family, **options)
 
 
 async def faults_of(db):

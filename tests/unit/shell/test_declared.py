@@ -7,7 +7,7 @@ import pytest
 import nokv
 from nokv.cli.words import commands_of, is_complete
 from nokv.errors import NotFound, ReadOnly, UsageError
-from tests.unit.cli.test_declared import declare, fill
+from tests.unit.records.issues import declare, fill
 from tests.unit.shell.scripts import prompt, script  # noqa: F401
 from tests.unit.shell.session import Shell, offered
 
