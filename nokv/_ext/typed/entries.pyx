@@ -182,7 +182,11 @@ cdef class Keeper:
             raise UsageError(f"the record {shown_key(self, key)} does not fit the family {self.name!r}: {error}", hint=hint) from None
 
     cpdef bint is_covered_by(self, Kind known) except -1:
-        """Return True if a class has every declared field, so that its writes cannot lose one."""
+        """Return True if a class has every declared field, so that its writes cannot lose one.
+
+        The fields of its variants are not declared, so only the records that it has read can show that it lacks one."""
+        if known.is_behind:
+            return False
         covers = self.covering.get(known)
         if covers is None:
             covers = self.covering[known] = self.is_covered is None or self.is_covered(known.type)

@@ -24,6 +24,8 @@ import json
 from datetime import UTC
 
 cdef extern from "Python.h":
+    int Py_EnterRecursiveCall(const char* where) except -1
+    void Py_LeaveRecursiveCall()
     double PyOS_string_to_double(const char* text, char** end, void* overflow_error) except? -1.0
 
 import_datetime()
@@ -70,6 +72,8 @@ cdef class Kind:
         self.numbers = {field.stored: number for number, field in enumerate(type.fields)}
         self.required = self.defaults.count(None)
         self.has_records = self.sort == RECORD or (self.items is not None and self.items.has_records)
+        if self.sort == ANY_JSON:
+            self.has_records = type.traits.variants is not None
 
     # -- finding fields -----------------------------------------------------------------------------------------------
     cdef inline Py_ssize_t next_field(self, Members* members, Py_ssize_t expected) except -3:
@@ -248,13 +252,15 @@ cdef class Kind:
         cdef Span span = trimmed(span_of(data))
         try:
             return self.known_to(span.start, span.start + span.size) == NULL
-        except Misfit:
+        except (Misfit, RecursionError):
             return False
 
     cdef const char* known_to(self, const char* p, const char* end) except? NULL:
         """Return the end of the value at `p`, or NULL if it has an unknown field."""
         cdef Members members
         cdef Py_ssize_t number = -1
+        if self.has_records and self.sort == ANY_JSON:
+            return (<Variants?>self.type.traits.variants).known_to(p, end)
         if not self.has_records or not open_members(&members, p, end, c"[" if self.sort == ARRAY else c"{"):
             members.p, members.end = p, end
             pass_member(&members)
@@ -270,6 +276,103 @@ cdef class Kind:
                 else:
                     pass_member(&members)
         return members.p
+
+
+@cython.final
+cdef class Variants:
+    """The lists, dicts and records that a class may write where its type is "any": the members of a union, for example.
+
+    They serve only to find the fields that the class lacks. They may contain each other, so they are added one by one."""
+
+    cdef list added
+    cdef list kinds                     # those that were added, with the variants of each "any" in its place; None until the first use
+    cdef list tagged                    # (the JSON with which it begins, the Kind) for each record whose first field is its tag
+
+    def __cinit__(self):
+        self.added = []
+
+    def add(self, Kind kind not None):
+        self.added.append(kind)
+
+    def type_of(self, bytes data not None):
+        """Return the type of the variant to which this JSON belongs, or None."""
+        cdef Span span = trimmed(span_of(data))
+        cdef Kind kind = self.choice(span.start, span.start + span.size)
+        return None if kind is None else kind.type
+
+    cdef int prepare(self) except -1:
+        cdef Kind kind
+        cdef list groups = [self], kinds = [], tagged = []
+        for group in groups:
+            for kind in (<Variants?>group).added:
+                if kind.sort != ANY_JSON:
+                    kinds.append(kind)
+                elif kind.type.traits.variants not in groups:
+                    groups.append(kind.type.traits.variants)
+        for kind in kinds:
+            if kind.sort == RECORD and kind.fields and len(tags := kind.type.fields[0].type.members) == 1:
+                tagged.append((b"{%b%b," % (kind.names[0], json.dumps(tags[0], ensure_ascii=False).encode()), kind))
+        self.tagged, self.kinds = tagged if len(dict(tagged)) == len(kinds) else [], kinds
+        return 0
+
+    cdef Kind choice(self, const char* p, const char* end):
+        """Return the variant of the value at `p`, or None. An object is taken for a dict if it can be one, so that no removed key
+        comes back as a field. Otherwise it is the record that knows most of its fields."""
+        cdef Kind kind, best = None
+        cdef Span beginning
+        cdef Py_ssize_t count, most = -1
+        if p == end or (p[0] != c"[" and p[0] != c"{"):
+            return None
+        if self.kinds is None:
+            self.prepare()
+        for pair in self.tagged:
+            beginning = span_of(<bytes>(<tuple>pair)[0])
+            if beginning.size < end - p and is_at(p, beginning):
+                return <Kind>(<tuple>pair)[1]
+        for kind in self.kinds:
+            if (kind.sort == ARRAY) != (p[0] == c"["):
+                continue
+            if kind.sort != RECORD or len(self.kinds) == 1:
+                return kind
+            count = count_known(kind, p, end)
+            if count > most:
+                best, most = kind, count
+        return best
+
+    cdef const char* known_to(self, const char* p, const char* end) except? NULL:
+        """See `Kind.known_to`."""
+        cdef Members members
+        cdef Kind kind = self.choice(p, end)
+        if kind is None:
+            members.p, members.end = p, end
+            pass_member(&members)
+            return members.p
+        Py_EnterRecursiveCall(" in a stored record")
+        try:
+            return kind.known_to(p, end)
+        finally:
+            Py_LeaveRecursiveCall()
+
+
+cdef Py_ssize_t count_known(Kind record, const char* p, const char* end) except -2:
+    """Return how many fields of the object at `p` a record has, or -1 if its tag is another or a required field is missing."""
+    cdef Members members
+    cdef Kind field
+    cdef Span span
+    cdef int64_t tag = 0
+    cdef Py_ssize_t number = -1, known = 0, required = 0
+    open_members(&members, p, end, c"{")
+    while (number := record.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+        span = take_member(&members)
+        if number == UNKNOWN_FIELD:
+            continue
+        field = <Kind>record.fields[number]
+        if field.members is not None and not is_null(span):
+            if (text_of(span) if span.start[0] == c'"' else tag if parse_integer(span, &tag) else None) not in field.members:
+                return -1
+        known += 1
+        required += record.defaults[number] is None
+    return known if required >= record.required else -1
 
 
 @cython.final

@@ -1,7 +1,8 @@
 """Derives the `Type` of stored JSON from a program's annotations. Pure.
 
 Whatever has no exact description here is "any", which takes all JSON: a union, a record that contains itself, or a
-field with its own serializer. So a class can always write to the family that it has declared.
+field with its own serializer. So a class can always write to the family that it has declared. The records within such a
+part are noted as its variants, so that a write can keep their unknown fields too.
 """
 
 import collections.abc
@@ -10,14 +11,24 @@ import enum
 import functools
 import json
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from nokv._ext.typed.kinds import Kind
+from nokv._ext.typed.kinds import Kind, Variants
 from nokv.api.aliases import without_alias
 from nokv.api.declared import has_serializer_method, is_serializer
 from nokv.api.schema.model import DEPTH_MAX, Field, Traits, Type
 from nokv.api.schema.spellings import compile_type
+from nokv.api.schema.stated import (
+    NO_DEFAULT,
+    Stated,
+    annotation_of,
+    config_of,
+    extra_fields,
+    runs_code,
+    stated_fields,
+    tuple_hints,
+)
 from nokv.errors import UsageError
 
 ANY = Type("any")
@@ -44,18 +55,17 @@ _WRAPPERS = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired
 _EMPTY = {list: "[]", set: "[]", frozenset: "[]", tuple: "[]", dict: "{}"}
 _OWN_FORMATS = {"json_encoders", "ser_json_temporal", "ser_json_bytes", "val_json_bytes", "val_temporal_unit"}
 """The settings of a pydantic model that change how its fields are written."""
-_NO_DEFAULT: Any = object()
 
 
-class Stated(NamedTuple):
-    """A field as its class states it."""
+class _Position(NamedTuple):
+    """Where an annotation is. `enclosing` has the classes that contain it."""
 
-    name: str
-    stored: str
-    annotation: Any
-    default: Any = _NO_DEFAULT
-    factory: Any = None
-    may_be_absent: bool = False
+    enclosing: tuple[Any, ...] = ()
+    depth: int = 0
+    is_variant: bool = False
+
+    def below(self) -> _Position:
+        return _Position(self.enclosing, self.depth + 1, self.is_variant)
 
 
 def known_fields(annotation: Any) -> Kind | None:
@@ -76,13 +86,13 @@ def _known_fields(annotation: Any) -> Kind | None:
 
 def _compiled_fields(annotation: Any) -> Kind | None:
     found = type_of(annotation)
-    return compile_type(found) if any(each.name == "record" for each in found.nested()) else None
+    return compile_type(found) if found.has_records else None
 
 
 def type_of(annotation: Any) -> Type:
     """Return the type of the JSON that is written for this annotation."""
     is_pydantic = hasattr(without_alias(annotation), "model_validate_json")
-    return _Walk(is_pydantic).type_of(annotation, enclosing=(), depth=0)
+    return _Walk(is_pydantic).whole_type(annotation)
 
 
 def bare(annotation: Any) -> Any:
@@ -101,7 +111,7 @@ def annotation_at(record: Any, path: str) -> Any:
     """Return the annotation of a field of a record's class. Raise UsageError if it has no such field."""
     found = record
     for name in path.split("."):
-        stated = {each.name: each for each in _stated_fields(bare(found)) or ()}
+        stated = {each.name: each for each in stated_fields(bare(found)) or ()}
         if name not in stated:
             raise UsageError(
                 f"{record!r} has no field {path!r}", hint=f"its fields are {', '.join(stated) or 'unknown'}"
@@ -111,30 +121,45 @@ def annotation_at(record: Any, path: str) -> Any:
 
 
 class _Walk:
+    """One pass over an annotation. Within variants each record is described only once, and its uses refer to that,
+    because the members of a union often contain each other."""
+
     def __init__(self, is_pydantic: bool) -> None:
         self._is_pydantic = is_pydantic
+        self._references: dict[object, Type] = {}
+        self._undescribed: list[tuple[Any, Variants]] = []
 
-    def type_of(self, annotation: Any, enclosing: tuple[Any, ...], depth: int) -> Type:
-        """`enclosing` has the records that contain this annotation."""
-        if depth >= DEPTH_MAX or any(map(is_serializer, _notes(annotation))):
+    def whole_type(self, annotation: Any) -> Type:
+        found = self._type_of(annotation, _Position())
+        while self._undescribed:
+            kind, variants = self._undescribed.pop()
+            described = self._class_type(kind, _Position((kind,), is_variant=True))
+            if described.has_records:
+                variants.add(compile_type(described))
+        return found
+
+    def _type_of(self, annotation: Any, at: _Position) -> Type:
+        if at.depth >= DEPTH_MAX or any(map(_changes_json, _notes(annotation))):
             return ANY
         kind = bare(annotation)
         origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
 
         def inner(item: Any) -> Type:
-            return self.type_of(item, enclosing, depth + 1)
+            return self._type_of(item, at.below())
 
         if origin is typing.Union:
             others = [each for each in arguments if each is not type(None)]
-            found = inner(others[0]) if len(others) == 1 else ANY
-            return found if found is ANY else dataclasses.replace(found, is_optional=True)
+            return _optional(inner(others[0])) if len(others) == 1 else self._one_of(others, at)
         if origin is typing.Literal:
             return _enum_type([each for each in arguments if each is not None], None, is_optional=None in arguments)
         if origin in _LISTS or (origin is tuple and arguments[1:] == (...,)):
             return Type("list", items=inner(arguments[0]) if arguments else ANY, traits=Traits(origin))
+        if origin is tuple:
+            return self._tuple_type(arguments, at)
         if origin in _DICTS:
-            has_text_keys = not arguments or bare(arguments[0]) is str
-            return Type("dict", items=inner(arguments[1]) if arguments else ANY) if has_text_keys else ANY
+            if arguments and bare(arguments[0]) is not str and not at.is_variant:
+                return self._one_of([kind], at)
+            return Type("dict", items=inner(arguments[1]) if arguments else ANY)
         if not isinstance(origin, type):
             return ANY
         if issubclass(origin, enum.Flag):
@@ -143,31 +168,54 @@ class _Walk:
             return _enum_type([member.value for member in origin], origin)
         if (name := _SCALARS.get((origin.__module__, origin.__name__))) is not None:
             return Type("utf8" if name == "bytes" and self._is_pydantic else name)
-        return ANY if origin in enclosing else self._record_type(origin, (*enclosing, origin), depth)
+        if kind in at.enclosing or (at.is_variant and stated_fields(kind, self._is_pydantic) is not None):
+            return self._reference_to(kind)
+        return self._class_type(kind, at._replace(enclosing=(*at.enclosing, kind)))
 
-    def _record_type(self, kind: type, enclosing: tuple[Any, ...], depth: int) -> Type:
-        stated = _stated_fields(kind)
+    def _one_of(self, annotations: Sequence[Any], at: _Position) -> Type:
+        return _any_of([self._type_of(each, at.below()._replace(is_variant=True)) for each in annotations])
+
+    def _tuple_type(self, annotations: Sequence[Any], at: _Position) -> Type:
+        return _any_of([Type("list", items=self._one_of(annotations, at))])
+
+    def _reference_to(self, kind: Any) -> Type:
+        name = typing.get_origin(kind) or kind, repr(typing.get_args(kind))  # The arguments may be unhashable.
+        if name not in self._references:
+            variants = Variants()
+            self._references[name] = Type("any", traits=Traits(variants=variants))
+            self._undescribed.append((kind, variants))
+        return self._references[name]
+
+    def _class_type(self, annotation: Any, at: _Position) -> Type:
+        kind = typing.get_origin(annotation) or annotation
+        if getattr(kind, "__pydantic_root_model__", False) and not has_serializer_method(kind, "root"):
+            return self._one_of([annotation_of(kind.model_fields["root"])], at)
+        if issubclass(kind, tuple) and hasattr(kind, "_fields"):  # a NamedTuple
+            return self._tuple_type(tuple_hints(kind), at)
+        stated = stated_fields(annotation, self._is_pydantic)
         if stated is None or len(stated) > FIELDS_MAX:
             return ANY
-        config = getattr(kind, "model_config", {})
+        if self._is_pydantic and not hasattr(kind, "__pydantic_fields__") and _has_settings(stated, at.enclosing):
+            return ANY
+        config = config_of(kind) if self._is_pydantic else {}
         fields = []
         for each in stated:
-            found = self.type_of(each.annotation, enclosing, depth + 1)
+            found = self._type_of(each.annotation, at.below())
             has_own_format = not _OWN_FORMATS.isdisjoint(config) and found.name not in ("str", "int", "bool")
             if has_own_format or config.get("json_encoders") or has_serializer_method(kind, each.name):
                 found = ANY
             elif config.get("use_enum_values") and found.items is None:
                 found = dataclasses.replace(found, traits=dataclasses.replace(found.traits, origin=None))
             elif each.may_be_absent:
-                found = dataclasses.replace(found, is_optional=found is not ANY)
+                found = _optional(found)
             fields.append(Field(each.name, each.stored, found, self._default_of(each, found)))
-        return Type("record", fields=tuple(fields), traits=Traits(None, _runs_code(kind), _extra_fields(kind)))
+        return Type("record", fields=tuple(fields), traits=Traits(None, runs_code(kind), extra_fields(kind)))
 
     def _default_of(self, stated: Stated, kind: Type) -> str | None:
         """Return the JSON of a constant default or of an empty collection, or None if there is neither."""
         if stated.may_be_absent:
             return "null"
-        if stated.default is _NO_DEFAULT:
+        if stated.default is NO_DEFAULT:
             return _EMPTY.get(typing.get_origin(stated.factory) or stated.factory)
         default = stated.default
         if isinstance(default, (set, frozenset)):  # The order of its items differs between processes.
@@ -190,6 +238,35 @@ class _Walk:
         return msgspec.json.encode
 
 
+def _optional(kind: Type) -> Type:
+    return kind if kind.name == "any" else dataclasses.replace(kind, is_optional=True)
+
+
+def _any_of(kinds: list[Type]) -> Type:
+    """Return "any", with these types as its variants if there are records in them."""
+    if not any(each.has_records for each in kinds):
+        return ANY
+    variants = Variants()
+    for each in kinds:
+        if each.has_records or each.name == "dict":
+            variants.add(compile_type(each))
+    return Type("any", traits=Traits(variants=variants))
+
+
+def _has_settings(fields: list[Stated], enclosing: tuple[Any, ...]) -> bool:
+    """Return True if pydantic may rename or reformat the fields of a plain class, which takes its model's settings."""
+    settings = {name for kind in enclosing for name, value in config_of(kind).items() if value is not None}
+    notes = [note for each in fields for note in (each.default, *_notes(each.annotation))]
+    has_field_info = any(type(note).__name__ == "FieldInfo" and note.serialization_alias for note in notes)
+    return has_field_info or "alias_generator" in settings or not _OWN_FORMATS.isdisjoint(settings)
+
+
+def _changes_json(note: Any) -> bool:
+    """Return True for a serializer, and for those notes of pydantic that store a value in another form."""
+    is_builtin = type(note).__module__ == "pydantic.types"
+    return is_serializer(note) or (is_builtin and type(note).__name__ in ("Json", "EncodedBytes", "EncodedStr"))
+
+
 def _notes(annotation: Any) -> Iterator[Any]:
     """Yield the metadata of `Annotated`."""
     annotation = without_alias(annotation)
@@ -204,107 +281,3 @@ def _enum_type(values: list[Any], origin: Any, *, is_optional: bool = False) -> 
             is_open = origin is not None and origin._missing_.__module__ != "enum"  # It makes up further members.
             return Type(base.__name__, is_optional, members=() if is_open else tuple(values), traits=Traits(origin))
     return ANY
-
-
-def _stated_fields(kind: Any) -> list[Stated] | None:
-    """Return the fields of a class that is written as a JSON object, or None for any other class."""
-    if not isinstance(kind, type):
-        return None
-    try:
-        if hasattr(kind, "model_validate_json"):
-            return _model_fields(kind)
-        if hasattr(kind, "__struct_fields__"):
-            return _struct_fields(kind)
-        if dataclasses.is_dataclass(kind) and not hasattr(kind, "__pydantic_fields__"):
-            hints = typing.get_type_hints(kind, include_extras=True)
-            return [
-                Stated(
-                    each.name,
-                    each.name,
-                    hints[each.name],
-                    _unless(dataclasses.MISSING, each.default),
-                    each.default_factory,
-                )
-                for each in dataclasses.fields(kind)
-            ]
-        if hasattr(kind, "__attrs_attrs__"):
-            return _attrs_fields(kind)
-        if hasattr(kind, "__required_keys__"):  # a TypedDict
-            hints = typing.get_type_hints(kind, include_extras=True)
-            return [
-                Stated(name, name, hint, may_be_absent=name not in kind.__required_keys__)
-                for name, hint in hints.items()
-            ]
-    except NameError:  # Only pydantic finds the local names of the function that has defined a class.
-        return None
-    return None
-
-
-def _unless(absent: object, default: object) -> Any:
-    return _NO_DEFAULT if default is absent else default
-
-
-def _model_fields(kind: Any) -> list[Stated] | None:
-    from pydantic_core import PydanticUndefined
-
-    if kind.__pydantic_root_model__ or kind.__pydantic_decorators__.model_serializers:
-        return None
-    return [
-        Stated(
-            name,
-            each.serialization_alias or name,
-            typing.Annotated[each.annotation, *each.metadata] if each.metadata else each.annotation,
-            _unless(PydanticUndefined, each.default),
-            each.default_factory,
-        )
-        for name, each in kind.model_fields.items()
-        if not each.exclude
-    ]
-
-
-def _struct_fields(kind: Any) -> list[Stated] | None:
-    import msgspec
-
-    config = kind.__struct_config__
-    if config.array_like:
-        return None
-    tag = [] if config.tag_field is None else [Stated(config.tag_field, config.tag_field, type(config.tag), config.tag)]
-    return tag + [
-        Stated(
-            each.name,
-            each.encode_name,
-            each.type,
-            _unless(msgspec.NODEFAULT, each.default),
-            each.default_factory,
-            may_be_absent=each.default is msgspec.UNSET,
-        )
-        for each in msgspec.structs.fields(kind)
-    ]
-
-
-def _attrs_fields(kind: Any) -> list[Stated]:
-    hints = typing.get_type_hints(kind, include_extras=True)
-    fields = []
-    for each in kind.__attrs_attrs__:
-        factory = getattr(each.default, "factory", None)
-        has_constant = factory is None and repr(each.default) != "NOTHING"
-        default = each.default if has_constant else _NO_DEFAULT
-        fields.append(Stated(each.name, each.name, hints.get(each.name, Any), default, factory))
-    return fields
-
-
-def _runs_code(kind: Any) -> bool:
-    decorators = getattr(kind, "__pydantic_decorators__", None)
-    if decorators is None:
-        return hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__")
-    notes = [note for each in kind.model_fields.values() for note in each.metadata]
-    has_validators = decorators.field_validators or decorators.model_validators or decorators.validators
-    changes_texts = any(name.startswith("str_") for name in kind.model_config)
-    is_validated = any(type(note).__name__.endswith(("Validator", "StringConstraints")) for note in notes)
-    return bool(has_validators or kind.__pydantic_post_init__ or changes_texts or is_validated)
-
-
-def _extra_fields(kind: Any) -> str:
-    if hasattr(kind, "__struct_config__"):
-        return "forbid" if kind.__struct_config__.forbid_unknown_fields else "ignore"
-    return getattr(kind, "model_config", {}).get("extra") or "ignore"

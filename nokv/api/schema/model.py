@@ -27,6 +27,8 @@ class Traits:
     """Decoding a record calls the class's own code, which may change its fields."""
     extra_fields: str = "ignore"
     """What the class does with a field that it lacks: "ignore", "allow" or "forbid"."""
+    variants: Any = None
+    """The `Variants` of the type "any", if there can be records in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,10 @@ class Type:
         """Return this type and all that it contains."""
         inner = [each.type for each in self.fields] if self.items is None else [self.items]
         return [self, *(found for each in inner for found in each.nested())]
+
+    @property
+    def has_records(self) -> bool:
+        return any(each.name == "record" or each.traits.variants is not None for each in self.nested())
 
     def __str__(self) -> str:
         text = self.name

@@ -12,6 +12,9 @@ from typing import Any
 from nokv._ext.typed.kinds import Kind, Misfit, NotingDecoder, split_array, split_object
 from nokv.api.schema.model import Type
 
+type Labels = list[tuple[int, object]]
+"""Positions in a list, each with a label that the same item has in another version of the list."""
+
 
 def keep_unknown(known: Kind, new: bytes, old: bytes) -> bytes:
     """Return the value `new` with the fields of `old` that the class `known` lacks."""
@@ -36,16 +39,24 @@ def lacks_fields(known: Type, declared: Type) -> bool:
 def decoder_for(known: Kind, decode: Callable[[bytes], Any], *, is_declared: bool) -> Callable[[bytes], Any]:
     """Return the decoder of a view whose class has the fields `known`.
 
-    Without a declaration, only the records that are read can show that the class lacks a field. With one, a class that
-    refuses unknown fields must not see those that the family has been given since."""
-    if not is_declared:
-        return NotingDecoder(known, decode).decode
-    if all(kind.traits.extra_fields != "forbid" for kind in known.type.nested()):
-        return decode
-    return lambda data: decode(_known_part(known.type, data) if known.has_unknown(data) else data)
+    Without a declaration, only the records that are read can show that the class lacks a field. The same holds for
+    the fields of variants. With a declaration, a class that refuses unknown fields must not see those that the family
+    has been given since."""
+
+    def decode_known(data: bytes) -> Any:
+        return decode(_known_part(known.type, data) if known.has_unknown(data) else data)
+
+    traits = [kind.traits for kind in known.type.nested()]
+    inner = decode_known if is_declared and any(each.extra_fields == "forbid" for each in traits) else decode
+    if is_declared and all(each.variants is None for each in traits):
+        return inner
+    return NotingDecoder(known, inner).decode
 
 
 def _merged(kind: Type, new: bytes, old: bytes) -> bytes:
+    kind, former = _variant(kind, new), _variant(kind, old)
+    if kind is not former:  # Another member of a union has taken its place.
+        return new
     if kind.name == "list" and kind.items is not None:
         new_items, old_items = split_array(new), split_array(old)
         if new_items and old_items:
@@ -67,32 +78,84 @@ def _merged(kind: Type, new: bytes, old: bytes) -> bytes:
 
 
 def _merged_items(kind: Type, new_items: list[bytes], old_items: list[bytes]) -> list[bytes]:
-    """Match the items of a list, which may have moved: first by their known fields, and the changed ones by their
-    position."""
-    if not any(each.name == "record" for each in kind.nested()):
+    if not kind.has_records:
         return new_items
-    positions: defaultdict[str, deque[int]] = defaultdict(deque)
-    for position, item in enumerate(old_items):
-        positions[_identity(kind, item)].append(position)
-    matches = [same.popleft() if (same := positions[_identity(kind, item)]) else None for item in new_items]
-    unmatched = set(range(len(old_items))).difference(matches)
-    matches = [position if match is None and position in unmatched else match for position, match in enumerate(matches)]
-    pairs = zip(new_items, matches, strict=True)
-    return [item if match is None else _merged(kind, item, old_items[match]) for item, match in pairs]
+    matches = _matches(
+        [_known_value(kind, item) for item in new_items], [_known_value(kind, item) for item in old_items]
+    )
+    return [
+        _merged(kind, item, old_items[matches[position]]) if position in matches else item
+        for position, item in enumerate(new_items)
+    ]
 
 
-def _identity(kind: Type, data: bytes) -> str:
-    """Return a text that is equal for values whose known fields are."""
+def _matches(new: list[Any], old: list[Any]) -> dict[int, int]:
+    """Return the old position of each item of a list that can be recognized, by its new position.
+
+    Equal items match wherever they are. A changed one must follow the same matched item as before. It then matches by
+    its first field, or by its place if no item has come or gone there."""
+    matches: dict[int, int] = {}
+    for labels_of in (_contents, _first_fields, _places):
+        unmatched: defaultdict[object, deque[int]] = defaultdict(deque)
+        for position, label in labels_of(old, {each: each for each in matches.values()}):
+            unmatched[label].append(position)
+        for position, label in labels_of(new, matches):
+            if unmatched[label]:
+                matches[position] = unmatched[label].popleft()
+    return matches
+
+
+def _contents(items: list[Any], _matched: dict[int, int]) -> Labels:
+    return [(position, json.dumps(item, sort_keys=True)) for position, item in enumerate(items)]
+
+
+def _first_fields(items: list[Any], matched: dict[int, int]) -> Labels:
+    return [
+        (
+            position,
+            (before, repr(next(iter(item.values()), None) if isinstance(item := items[position], dict) else item)),
+        )
+        for before, gap in _gaps(len(items), matched).items()
+        for position in gap
+    ]
+
+
+def _places(items: list[Any], matched: dict[int, int]) -> Labels:
+    gaps = _gaps(len(items), matched).items()
+    return [(position, (before, len(gap), place)) for before, gap in gaps for place, position in enumerate(gap)]
+
+
+def _gaps(count: int, matched: dict[int, int]) -> dict[int, list[int]]:
+    """Return the positions that have no match, by the old position of the matched item before them, or by -1."""
+    gaps: dict[int, list[int]] = {}
+    before = -1
+    for position in range(count):
+        if position in matched:
+            before = matched[position]
+        else:
+            gaps.setdefault(before, []).append(position)
+    return gaps
+
+
+def _known_value(kind: Type, data: bytes) -> Any:
+    """Return a value that is equal for items whose known fields are. A record has all of them, in their order."""
+    kind = _variant(kind, data)
     try:
         found = json.loads(_known_part(kind, data))
     except ValueError:
         return repr(data)
-    if isinstance(found, dict):
-        found = {each.stored: json.loads(each.default) for each in kind.fields if each.default is not None} | found
-    return json.dumps(found, sort_keys=True)
+    if kind.name != "record" or not isinstance(found, dict):
+        return found
+    return {each.stored: found.get(each.stored, json.loads(each.default or "null")) for each in kind.fields}
+
+
+def _variant(kind: Type, data: bytes) -> Type:
+    """Return the type of this value, if `kind` has variants and it is one of them."""
+    return kind if kind.traits.variants is None else kind.traits.variants.type_of(data) or kind
 
 
 def _known_part(kind: Type, data: bytes) -> bytes:
+    kind = _variant(kind, data)
     if kind.name == "list" and kind.items is not None and (items := split_array(data)) is not None:
         return b"[%b]" % b",".join(_known_part(kind.items, item) for item in items)
     if kind.name not in ("record", "dict") or (fields := split_object(data)) is None:
