@@ -144,7 +144,8 @@ class Declared:
         self._indexes: dict[str, IndexCodec] = {}
         self._is_numbered = schema.key.form == "int"
         self._key_of = _key_getter(schema, is_dict=hasattr(bare(arguments.value), "__required_keys__"))
-        self._key_field = schema.value.type.field_named(schema.key_fields[0]) if schema.key_fields else None
+        self._may_be_none = any(Paths(schema).place(name).type.is_optional for name in schema.key_fields)
+        self._key_position = _plain_position(schema)
 
     def index(self, name: str) -> IndexCodec:
         """Return the codec of an index. Raise NotFound if the family had none of this name at `declare`."""
@@ -170,9 +171,10 @@ class Declared:
         number = self.numbers.take()
         if number is None:
             return None
-        if self._key_field is not None and self._known is not None:
-            position, _ = self._key_field
-            data = self._known.with_field(data, position, b"%d" % number)
+        if self._key_position is not None and self._known is not None:
+            data = self._known.with_field(data, self._key_position, b"%d" % number)
+        elif self._schema.key_fields:
+            data = self._codec.value_bytes(self._numbered(self._codec.value_at(None, data), number))
         return number, encode_int(number), functools.partial(_add_unless_present, data)
 
     def check_retry(self, key: Any) -> None:
@@ -195,11 +197,14 @@ class Declared:
         except AttributeError, KeyError, TypeError:
             self._codec.value_bytes(record)  # This raises, and names the class that it expects.
             raise
-        if self._is_numbered and self._key_field is not None and not key:
-            _, field = self._key_field
-            record = patched(record, {field.name: 0}) if key is None and not field.type.is_optional else record
+        if self._is_numbered and not key:
+            if key is None and not self._may_be_none:
+                record = self._numbered(record, 0)
             key = None
         return key, self._codec.value_bytes(record)
+
+    def _numbered(self, record: Any, number: int) -> Any:
+        return patched(record, dict.fromkeys(self._schema.key_fields, number))
 
     async def drop_index(self, name: str) -> None:
         """Remove an index from the family, and from what this process has declared."""
@@ -219,6 +224,14 @@ class Declared:
 
 def _add_unless_present(data: bytes, _key: bytes, stored: bytes | None) -> tuple[bytes, bool]:
     return (data, True) if stored is None else (stored, False)
+
+
+def _plain_position(schema: Schema) -> int | None:
+    """Return the position of the key's field, if `add` can write a number into the JSON. It cannot for a path, or if
+    the class may derive other fields from it."""
+    record = schema.value.type
+    found = record.field_named(schema.key_fields[0]) if schema.key_fields else None
+    return None if found is None or record.traits.runs_code else found[0]
 
 
 def _key_getter(schema: Schema, *, is_dict: bool) -> Callable[[Any], Any] | None:

@@ -1,9 +1,12 @@
 """Changes some fields of a record, for `patch`. Pure."""
 
 import copy
+import dataclasses
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from nokv.api.schema.classes import type_of
 from nokv.api.schema.model import Type
 from nokv.errors import UsageError
 
@@ -53,11 +56,40 @@ def patched(record: Any, fields: Mapping[str, Any]) -> Any:
     if isinstance(record, dict):
         return record | changes
     try:
-        if hasattr(record, "model_validate"):  # A copy of a pydantic model would skip its validators.
-            return type(record).model_validate(dict(record) | changes, by_alias=False, by_name=True)
-        return copy.replace(record, **changes)
-    except (TypeError, ValueError) as error:
+        return _replacer(record.__class__)(record, **changes)
+    except (AttributeError, TypeError, ValueError) as error:
         raise UsageError(f"{record!r:.100} cannot be given the fields {', '.join(changes)}: {error}") from error
+
+
+@functools.lru_cache(maxsize=256)
+def _replacer(kind: Any) -> Callable[..., Any]:
+    """Return a function like `copy.replace` for the records of a class."""
+    if hasattr(kind, "model_validate"):
+        fields = type_of(kind).fields
+        serialized = {field.name for field in fields if any(each.name == "any" for each in field.type.nested())}
+        return functools.partial(_validated_copy, serialized)
+    if dataclasses.is_dataclass(kind) and not all(field.init for field in dataclasses.fields(kind)):
+        return _assigned_copy
+    if any(not field.init or field.alias != field.name for field in getattr(kind, "__attrs_attrs__", ())):
+        return _assigned_copy
+    return copy.replace
+
+
+def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:
+    """A copy of a pydantic model would skip its validators. They take the fields with a serializer as that has written
+    them, and would otherwise convert them a second time."""
+    written = model.model_dump(include=serialized, by_alias=False, round_trip=True) if serialized else {}
+    return type(model).model_validate(dict(model) | written | changes, by_alias=False, by_name=True)
+
+
+def _assigned_copy(record: Any, /, **changes: Any) -> Any:
+    """Make the record as a read does, because its constructor does not take every field."""
+    record = copy.copy(record)
+    for name, value in changes.items():
+        object.__setattr__(record, name, value)
+    if post_init := getattr(record, "__post_init__", None) or getattr(record, "__attrs_post_init__", None):
+        post_init()
+    return record
 
 
 def _field_of(record: Any, name: str) -> Any:

@@ -26,6 +26,7 @@ class Upgrade:
         self._functions = functions
         self._codec = codec
         self._record_of = _converter(without_alias(value)) if layout.form == "json" and value is not json else None
+        self._names = frozenset(field.stored for field in layout.type.fields)
         self._former: tuple[Outdated, Callable[[bytes], Any]] | None = None
 
     def __call__(self, key: bytes, data: bytes, outdated: Outdated) -> bytes:
@@ -37,18 +38,30 @@ class Upgrade:
         try:
             fields = load(data)
             for version in range(outdated.version + 1, self.version + 1):
+                given = tuple(fields) if type(fields) is dict else ()
                 fields = self._functions[version](fields)
         except Exception as error:
             error.add_note(f"in the upgrade of the record {self._codec.key_of(key)!r:.200}; `declare` continues there")
             raise
         try:
-            return bytes(self._codec.value_bytes(fields if self._record_of is None else self._record_of(fields)))
+            record = fields if self._record_of is None else self._record_of(fields)
+            if self._names and type(fields) is dict and not self._names.issuperset(fields):
+                self._check_names(fields.keys() - given, record)
+            return bytes(self._codec.value_bytes(record))
         except (TypeError, ValueError) as error:
             raise SchemaMismatch(
                 f"the upgrade of the record {self._codec.key_of(key)!r:.200} "
                 f"does not fit version {self.version}: {error}",
                 hint="the function must return the new fields; correct it, and `declare` continues at that record",
             ) from None
+
+    def _check_names(self, added: set[str], record: Any) -> None:
+        """Raise ValueError if the class has ignored a field that the function has made, such as a misspelled one.
+
+        A pydantic model may have taken a field by its name, although it stores it under an alias."""
+        ignored = added - self._names - getattr(record, "model_fields_set", set())
+        if ignored:
+            raise ValueError(f"there is no field {min(ignored)!r}; the fields are {', '.join(sorted(self._names))}")
 
 
 def _loader(layout: Layout) -> Callable[[bytes], Any]:

@@ -122,3 +122,74 @@ def test_threads_never_get_the_same_number(db):
     for thread in threads:
         thread.join()
     assert sorted(numbers) == list(issues.index("project")) and len(numbers) == 1200
+
+
+@dataclass
+class Page:
+    id: int
+    title: str = ""
+    hits: int = field(default=0, init=False)
+    link: str = field(init=False)
+
+    def __post_init__(self):
+        self.link = f"/{self.id}/{self.title}"
+
+
+def test_patch_keeps_the_fields_that_the_constructor_does_not_take(db):
+    pages = db.declare("pages", key="id", value=Page)
+    page = Page(1, "old")
+    page.hits = 5
+    pages.add(page)
+    page = pages.patch(1, title="new")
+    assert (page.hits, page.link) == (5, "/1/new")
+    assert pages.patch(1, hits=6).hits == 6
+
+
+def test_patch_does_not_decode_a_field_of_a_model_again(db):
+    class Upload(pydantic.BaseModel):
+        content: pydantic.Base64Bytes
+        sizes: pydantic.Json[list[int]]
+        name: str = ""
+
+    uploads = db.declare("uploads", key=int, value=Upload)
+    uploads[1] = Upload(content=b"YUdWc2JHOD0=", sizes="[1]")
+    assert dict(uploads.patch(1, name="a")) == {"content": b"aGVsbG8=", "sizes": [1], "name": "a"}
+    assert list(uploads.scan(fields="content")) == [(1, b"aGVsbG8=")]
+
+
+def test_a_field_that_follows_from_a_new_number_is_stored_and_indexed(db):
+    pages = db.declare("pages", key="id", value=Page, indexes={"link": nokv.Index("link", unique=True)})
+    assert [pages.add(Page(0, "a")), pages.add(Page(0, "a"))] == [1, 2]
+    assert pages.index("link").find("/2/a") == (2, Page(2, "a"))
+
+
+def test_a_key_within_a_generic_record_gets_a_number(db):
+    @dataclass
+    class Draft[T]:
+        page: T
+
+    drafts = db.declare("drafts", key="page.id", value=Draft[Page])
+    assert [drafts.add(Draft(Page(0))), drafts.add(Draft(Page(0)))] == [1, 2]
+    assert drafts[2] == Draft(Page(2))
+
+
+def test_an_upgrade_refuses_a_field_that_the_new_class_would_ignore(db):
+    @dataclass
+    class Cube:
+        id: int
+        edge: float = 1.0
+
+    db.declare("boxes", key="id", value=Box).add(Box(0, side=2.0))
+    with pytest.raises(nokv.SchemaMismatch, match="no field 'egde'"):
+        db.declare("boxes", key="id", value=Cube, version=2, upgrade={2: lambda old: old | {"egde": old["side"]}})
+    cubes = db.declare("boxes", key="id", value=Cube, version=2, upgrade={2: lambda old: old | {"edge": old["side"]}})
+    assert cubes[1] == Cube(1, 2.0)
+
+
+def test_a_model_may_rename_the_fields_of_a_dataclass_in_it(db):
+    class Parcel(pydantic.BaseModel, alias_generator=str.upper):
+        page: Page
+
+    parcels = db.declare("parcels", key=int, value=Parcel)
+    parcels[1] = Parcel(PAGE=Page(1, "a"))
+    assert parcels[1].page == Page(1, "a")
