@@ -238,6 +238,8 @@ class View[K, V]:
 
     def _chosen_by(self, options: Any) -> Self:
         """Take the option `family` out of those of a transaction's call, and return the view of that family."""
+        if self.raw._kind not in ("transaction", "batch"):
+            raise TypeError(f"only a transaction or a batch takes the argument 'family', and not a {self.raw._kind}")
         family = options.pop("family")
         return self if type(self.raw) is TransactionFamily else self._beside(TransactionFamily(self.raw, family))
 

@@ -271,6 +271,10 @@ cdef class WriteBatch:
         """The classes that `_written_by` has noted, by the ids of their families."""
         return self.classes or {}
 
+    def _notes(self, family):
+        """A batch does not know its directory, so it has no notes on the encodings of a family."""
+        return None
+
     def _for_class(self, known):
         return TransactionFamily(self, None, known)
 

@@ -21,12 +21,13 @@ from itertools import accumulate
 from typing import Any
 
 from nokv._ext.typed.entries import Changes, IndexPlan, Keeper
+from nokv.api.encodings import Note
 from nokv.api.hidden import RECORDS_FAMILY, declaration_key, expiry_mark_key, index_prefix, own_prefix
 from nokv.api.schema.changes import Wanted, declared, given_up, rebuilt, revised, serves, with_index, with_state
 from nokv.api.schema.codec import decode_declaration, encode_declaration
 from nokv.api.schema.driving import listed, resolved, run
 from nokv.api.schema.keepers import keeper_for, keeper_to_read
-from nokv.api.schema.model import Declaration, Definition, Layout, Outdated, Phase, State, StoredIndex, Type
+from nokv.api.schema.model import Declaration, Definition, Layout, Outdated, Phase, Schema, State, StoredIndex, Type
 from nokv.api.schema.upgrades import Upgrade
 from nokv.errors import Duplicate, NotFound, SchemaMismatch, UsageError
 
@@ -71,6 +72,7 @@ async def declare(
             await work.try_upgrade(following)
         if not await work.store(stored, following):
             continue  # Another declaration has this revision now, and `work` must not mistake it for the tried one.
+        work.note_encodings(following.schema)
         with _ignoring_other_duplicates([definition.name for definition in wanted.indexes]):
             await work.settle()
 
@@ -272,6 +274,11 @@ class _Work:
     ) -> _Work:
         hidden = await resolved(db._hidden_family())
         return cls(db, hidden, await resolved(db.family(family, create=create)), convert, progress)
+
+    def note_encodings(self, schema: Schema) -> None:
+        """The writers of a declared family note nothing, but views of other types must not misread its rows."""
+        forms = schema.key.form, schema.value.form
+        self._family._notes().add(Note(*({"bytes": "any", "opaque": "other"}.get(form, form) for form in forms)))
 
     async def try_upgrade(self, declaration: Declaration) -> None:
         """Convert the first records without writing them, so that a function with an evident fault locks nobody out."""

@@ -233,3 +233,20 @@ def test_a_key_is_compared_with_the_value_of_its_field(tmp_path, key, stored_key
             with pytest.raises(nokv.UsageError, match="own fields"):
                 view.raw.put(*pair)
         assert list(view) == [stored_key] * fits
+
+
+async def test_the_view_of_a_batch_or_a_transaction_takes_a_family(db):
+    view, other = db.typed(key=str, value=Old), await resolved(db.family("other", create=True))
+    for cents, begin in enumerate((db.write_batch, db.transaction)):
+        async with entered(begin()) as writes:
+            view.within(writes).put("a", Old("a", cents), family=other)
+            view.within(writes).put_many({"b": Old("b", cents)}, family="other")
+        assert await listed(other.typed(key=str, value=Old).scan(keys=False)) == [Old("a", cents), Old("b", cents)]
+    with pytest.raises(TypeError, match="'family'"):
+        await resolved(view.put("a", Old("a", 1), family=other))
+
+
+async def test_an_int_view_does_not_misread_a_declared_family(db):
+    await resolved((await resolved(db.declare("prices", key=str, value=float))).put("tea", 12345.67))
+    with pytest.raises(nokv.SchemaMismatch, match="only as JSON"):
+        await resolved((await resolved(db.family("prices"))).typed(key=str, value=int).get("tea"))
