@@ -123,26 +123,33 @@ def _check_is_question(connection: Any, query: str) -> None:
 
 
 def _named_in(query: str, keepers: dict[str, Keeper]) -> list[str]:
-    """Return the families that a query may read, or else all that can be read, as for SHOW TABLES."""
-    names = [name for name in keepers if name.replace('"', '""').lower() in query.lower()]
-    names = names or [name for name, keeper in keepers.items() if keeper.refusal is None]
+    """Return the readable families whose names are words of a query, or else all of them, as for SHOW TABLES."""
+    readable = [name for name, keeper in keepers.items() if keeper.refusal is None]
+    names = [name for name in readable if _has_word(query.lower(), name.lower())] or readable
 
     # SQL ignores case, so of several such names only the one that the query spells can be a table.
     tables: dict[str, str] = {}
     for name in names:
         other = tables.setdefault(name.lower(), name)
-        if other != name and name in query:
-            if other in query:
+        if other != name and _has_word(query, name):
+            if _has_word(query, other):
                 problem = f"SQL cannot tell the families {other!r} and {name!r} apart"
                 raise UsageError(problem, hint="copy one of them under another name, with --to-family")
             tables[name.lower()] = name
     return list(tables.values())
 
 
-def _explained(error: Exception, keepers: dict[str, Keeper]) -> UsageError:
+def _has_word(query: str, name: str) -> bool:
+    return re.search(rf"(?<!\w){re.escape(name.replace('"', '""'))}(?!\w)", query) is not None
+
+
+def _explained(error: Exception, keepers: dict[str, Keeper]) -> Exception:
     message, _, _position = str(error).partition("\n\nLINE ")
     hint = "DESCRIBE TABLE lists the columns; the dialect is DuckDB's"
     if isinstance(error, duckdb.CatalogException) and "Table with name" in message:
+        for name, keeper in keepers.items():
+            if keeper.refusal is not None and f"with name {name.lower()} does not exist" in message.lower():
+                return keeper.refusal()
         message, _, _suggestion = message.partition("\n")
         hint = f"the tables are the declared families: {', '.join(keepers) or 'there is none'}"
     elif isinstance(error, duckdb.PermissionException) or "extension" in message.lower():
@@ -160,8 +167,6 @@ class _Table(pyarrow.dataset.Dataset):  # type: ignore[misc]
     def __init__(
         self, family: Any, keeper: Keeper, failures: list[BaseException], after_batch: Callable[[], object] | None
     ) -> None:
-        if keeper.refusal is not None:
-            raise keeper.refusal()
         self._family = family
         self._failures = failures
         self._after_batch = after_batch

@@ -52,11 +52,14 @@ class Columns:
         return len(self._has_zone) < len(self._times)
 
     def learn(self, rows: list[Row]) -> bool:
-        """Note the time zones in these rows. Return True if more rows would tell nothing more."""
+        """Note whether the first datetime of each field has a time zone. Return True if no field is left.
+
+        A field that has both kinds is refused only when it is read, which a query may never do."""
         if names := list(dict.fromkeys(spot[0] for spot in self._times if spot not in self._has_zone)):
             places, reader = self._reads.plain(names)
             for place, values in zip(places, reader.lists_of(rows), strict=True):
-                self._note_zones(place, values)
+                for spot, has_zone in _zones(place, values):
+                    self._has_zone.setdefault(spot, has_zone)
         return not self.must_learn
 
     def select(self, names: Sequence[str]) -> Columns:
@@ -123,7 +126,8 @@ class Columns:
             if filled.has_aware:
                 self._note_zone((place.name,), has_zone=True)
             return pa.Array.from_buffers(arrow_type, count, list(map(pa.py_buffer, filled.buffers)))
-        self._note_zones(place, values)
+        for spot, has_zone in _zones(place, values):
+            self._note_zone(spot, has_zone=has_zone)
         if any(kind.name == "any" or (kind.name == "record" and not kind.fields) for kind in place.type.nested()):
             values = [_with_json(place.type, value) for value in values]
         try:
@@ -135,11 +139,6 @@ class Columns:
         field = self.schema.field(number)
         problem = f"a value of the field {field.name!r} does not fit a column of the type {field.type}: {reason:.200}"
         return UsageError(problem, hint=AS_IT_IS_HINT)
-
-    def _note_zones(self, place: Place, values: list[Any]) -> None:
-        for spot in _spots(place.type, (place.name,), "datetime"):
-            for has_zone in {time.tzinfo is not None for time in _values_at(place.type, values, spot[1:])}:
-                self._note_zone(spot, has_zone=has_zone)
 
     def _note_zone(self, spot: Spot, *, has_zone: bool) -> None:
         """Raise UsageError if a column has datetimes with and without a time zone, which Arrow would silently mix."""
@@ -183,6 +182,13 @@ def _spots(kind: Type, spot: Spot, name: str) -> Iterator[Spot]:
         yield from _spots(kind.items, spot, name)
     for field in kind.fields:
         yield from _spots(field.type, (*spot, field.name), name)
+
+
+def _zones(place: Place, values: list[Any]) -> Iterator[tuple[Spot, bool]]:
+    """Yield the parts of a column that have datetimes, once for those with a time zone and once for those without."""
+    for spot in _spots(place.type, (place.name,), "datetime"):
+        for has_zone in dict.fromkeys(time.tzinfo is not None for time in _values_at(place.type, values, spot[1:])):
+            yield spot, has_zone
 
 
 def _values_at(kind: Type, values: list[Any], steps: Spot) -> list[Any]:

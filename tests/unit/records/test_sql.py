@@ -9,7 +9,7 @@ import pytest
 
 from nokv.cli.main import run
 from tests.unit.records.everything import Everything, samples
-from tests.unit.records.issues import issue
+from tests.unit.records.issues import Issue, issue
 from tests.unit.records.places import Place
 
 pytest.importorskip("duckdb")
@@ -127,3 +127,20 @@ def test_the_error_of_a_scan_is_reported_as_it_is(place, capsys):
         issues.put(400, issue(400, updated=datetime.now(UTC)))
     assert run(["sql", "select max(updated) from issues", "--db", place.address]) == 2
     assert capsys.readouterr().err.startswith("nokv: error: the field 'updated' has datetimes with and without")
+
+
+def test_what_a_query_does_not_read_cannot_stop_it(place, ask, capsys):
+    def stop(_done):
+        raise InterruptedError
+
+    with place.issues() as issues:
+        issues.put(1, issue(1, updated=datetime.now(UTC)))
+    with place.open() as db:
+        db.declare("table", key=int, value=int)
+        db.declare("project", key="id", value=Issue).put(1, issue(1))
+        with pytest.raises(InterruptedError):
+            db.declare("project", key="id", value=Issue, version=2, upgrade={2: dict}, progress=stop)
+    assert ask("select count(distinct project) from issues") == [(2,)]
+    assert ask("show tables") == [("issues",), ("table",), ("team hours",)]
+    assert run(["sql", "from project", "--db", place.address]) != 0
+    assert "upgrade" in capsys.readouterr().err
