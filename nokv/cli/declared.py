@@ -18,7 +18,7 @@ from nokv.api.literal import format_literal, printable_json, quote_bytes
 from nokv.api.schema.indexes import IndexCodec
 from nokv.api.schema.keepers import index_places, keeper_for
 from nokv.api.schema.layouts import layout_codec, layout_parts
-from nokv.api.schema.model import SCALARS, Declaration, Field, Layout, Type
+from nokv.api.schema.model import SINGLE_VALUES, Declaration, Field, Layout, Type
 from nokv.api.schema.paths import Paths
 from nokv.api.schema.procedures import no_such_index
 from nokv.cli.output import counted
@@ -69,7 +69,7 @@ class DeclaredTypes:
         kind = self.schema.value.type
         if self.schema.value.form != "json":
             return self._values.stored(word, is_bound=False)
-        if kind.name not in SCALARS or _is_json_string(word):
+        if kind.name not in SINGLE_VALUES or _is_json_string(word):
             return word
         is_none = kind.is_optional and word.decode(errors="replace") in NONE_WORDS
         try:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from nokv._ext.typed.kinds import Misfit, split_object
 from nokv.api.literal import parse_literal
-from nokv.api.schema.model import SCALARS, Type
+from nokv.api.schema.model import SINGLE_VALUES, Type
 from nokv.api.schema.patching import check_fields
 from nokv.api.schema.unknown import joined_object
 from nokv.cli.argument_bytes import Notation, own_bytes
@@ -71,7 +71,7 @@ def _json_of(kind: Type, text: str, notation: Notation) -> bytes:
         kind = Type("str")
     if text in NONE_WORDS and (kind.name not in TEXT_TYPES or (kind.is_optional and not is_text)):
         return scalar_json(kind, parse_scalar(kind, None))
-    if kind.name not in SCALARS:
+    if kind.name not in SINGLE_VALUES:
         if not _is_json(data):
             raise ValueError(f"must be {kind} in JSON, and not {data.decode(errors='replace')[:60]!r}")
         return data

@@ -3,16 +3,22 @@
 import base64
 import json
 import math
-from datetime import date, datetime
+from datetime import date, datetime, time, timedelta
 from typing import Any
 
 from nokv.api.schema.model import Type
-from nokv.api.schema.spellings import convert
+from nokv.api.schema.spellings import convert, duration_text
 
 NONE_WORDS = ("None", "null")
 TEXT_TYPES = ("str", "bytes", "utf8")
 """The types for which every word is a value, even one of NONE_WORDS."""
-_EXAMPLES = {"date": "2026-03-01", "datetime": "2026-03-01T14:30", "bool": "true"}
+_EXAMPLES = {
+    "date": "2026-03-01",
+    "datetime": "2026-03-01T14:30",
+    "time": "14:30",
+    "duration": "PT1H30M",
+    "bool": "true",
+}
 
 
 def parse_scalar(kind: Type, data: bytes | None) -> Any:
@@ -39,6 +45,8 @@ def _parsed(name: str, text: str) -> Any:
     text = text.strip()
     if name == "datetime":  # Unlike stored JSON, a user may leave out the seconds or the whole time.
         return datetime.fromisoformat(text)
+    if name == "time":
+        return time.fromisoformat(text).isoformat()
     return convert(name, json.dumps(text).encode())
 
 
@@ -51,6 +59,8 @@ def scalar_json(kind: Type, value: Any) -> bytes:
             raise ValueError("must be UTF-8") from None
     elif isinstance(value, date):
         value = value.isoformat()
+    elif isinstance(value, timedelta):
+        value = duration_text(value)
     elif isinstance(value, float) and not math.isfinite(value):
         value = repr(value)
     return json.dumps(value, ensure_ascii=False, default=str).encode()

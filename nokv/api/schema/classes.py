@@ -41,6 +41,8 @@ _SCALARS = {
     ("builtins", "bytes"): "bytes",
     ("datetime", "date"): "date",
     ("datetime", "datetime"): "datetime",
+    ("datetime", "time"): "time",
+    ("datetime", "timedelta"): "duration",
     ("uuid", "UUID"): "uuid",
     ("decimal", "Decimal"): "decimal",
     ("freezegun.api", "FakeDate"): "date",  # These replace the real classes while a test has frozen the clock.

@@ -154,6 +154,8 @@ class Columns:
             return pa.struct([(each.name, self._arrow_type(each.type, (*spot, each.name))) for each in kind.fields])
         if kind.name == "datetime":
             return pa.timestamp("us", "UTC" if self._has_zone[spot] else None)
+        if kind.name == "duration":
+            return pa.duration("us")
         if kind.name == "decimal":
             return pa.decimal128(DECIMAL_DIGITS, DECIMAL_SCALE)
         scalars = {"int": pa.int64, "float": pa.float64, "bool": pa.bool_, "date": pa.date32, "uuid": pa.uuid}

@@ -11,7 +11,8 @@ from typing import Any
 SCALARS = ("str", "int", "float", "bool", "bytes", "utf8", "date", "datetime", "uuid", "decimal")
 """The types that can be indexed. In JSON, "bytes" are written in base64, and "utf8" are bytes that are written as
 text."""
-TYPE_NAMES = (*SCALARS, "list", "dict", "record", "any")
+SINGLE_VALUES = (*SCALARS, "time", "duration")
+TYPE_NAMES = (*SINGLE_VALUES, "list", "dict", "record", "any")
 FORMS = ("json", "parts", "str", "bytes", "int", "opaque")
 DEPTH_MAX = 24
 """A type that is nested more deeply counts as "any" from there on."""

@@ -10,7 +10,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from typing import Any
 from uuid import UUID
@@ -18,7 +18,7 @@ from uuid import UUID
 from nokv.api.schema.model import Field, Type
 from nokv.api.schema.paths import Place
 from nokv.api.schema.reading import FieldReads
-from nokv.api.schema.spellings import EXACT_FLOAT_MAX
+from nokv.api.schema.spellings import EXACT_FLOAT_MAX, convert, duration_text
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.reading import COLUMNS
 
@@ -97,6 +97,7 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
     "bytes": lambda data: base64.b64encode(data).decode(),
     "utf8": bytes.decode,
     "datetime": _time_text,
+    "duration": duration_text,
 }
 
 
@@ -183,6 +184,22 @@ def _date(text: str) -> date:
     return moment.date()
 
 
+def _time_of_day(text: str) -> str:
+    try:
+        return _datetime(f"2000-01-01T{text}").timetz().isoformat()
+    except ValueError:
+        raise BadRow("", "write it as 15:09 or 15:09:26, with at most six digits after the point") from None
+
+
+def _duration(text: str) -> timedelta:
+    """Parse ISO 8601, or a number of JSON or Parquet, which counts seconds. A text such as "90" names no unit."""
+    try:
+        duration: timedelta = convert("duration", (text if type(text) is Number else quote(text)).encode())
+    except ValueError:
+        raise BadRow("", "write it in ISO 8601, such as PT90S, PT1H30M or P2D") from None
+    return duration
+
+
 def _boolean(text: str) -> bool:
     if (truth := _BOOLEANS.get(text.lower())) is None:
         raise BadRow("", "write true or false")
@@ -198,6 +215,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "bool": _boolean,
     "date": _date,
     "datetime": _datetime,
+    "time": _time_of_day,
+    "duration": _duration,
     "uuid": UUID,
     "decimal": lambda text: Decimal(_matching(_NUMBER, text)),
 }

@@ -20,7 +20,7 @@ from nokv.backup.transfer.record_cells import expiry_column, holds_bytes, is_unt
 from nokv.backup.transfer.writing import Writable, binary_json, refuse_expiries
 from nokv.errors import UsageError
 
-_HARMLESS = ("int", "bool", "date", "datetime", "uuid")
+_HARMLESS = ("int", "bool", "date", "datetime", "time", "uuid")
 """The types whose texts no spreadsheet takes for a formula."""
 
 

@@ -2,9 +2,10 @@
 
 import json
 import shlex
-from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -176,6 +177,35 @@ class Person:
     credit: Decimal = Decimal(0)
     address: Address | None = None
     scores: dict[str, float] = field(default_factory=dict)
+
+
+@pytest.mark.usefixtures("data")
+@pytest.mark.parametrize("library", ["dataclasses", "pydantic"])
+def test_no_command_stores_a_duration_or_a_time_that_the_program_cannot_read(library):
+    if library == "pydantic":
+        kind = pytest.importorskip("pydantic").create_model("Shift", begins=time, lasts=timedelta)
+    else:
+        kind = make_dataclass("Shift", [("begins", time), ("lasts", timedelta)])
+    shifts = ("--family", "shifts", *AT)
+    durations = timedelta.min, timedelta.max, timedelta(days=400, seconds=3700, microseconds=5), timedelta(seconds=-1.5)
+    records = {number: kind(begins=time(1, tzinfo=UTC), lasts=lasts) for number, lasts in enumerate(durations)}
+    with nokv.open("data") as db:
+        db.declare("shifts", key=int, value=kind).put_many(records)
+    ok("export", "shifts.csv", *shifts)
+    assert "2,01:00:00+00:00,P400DT3700.000005S\n" in Path("shifts.csv").read_text()
+    ok("import", "shifts.csv", "--confirm", "data", *shifts)
+
+    assert "must be duration, such as PT1H30M" in refusal("patch", 0, "lasts=5m", *shifts)
+    assert "must be time" in refusal("patch", 0, "begins=noon", *shifts)
+    assert "'lasts'" in refusal("put", 0, '{"begins": "09:00:00", "lasts": "P1DT"}', *shifts)
+    Path("shifts.csv").write_text("key,begins,lasts\n4,9:30,90\n")
+    assert "such as PT90S" in refusal("import", "shifts.csv", "--confirm", "data", *shifts)
+    Path("shifts.csv").write_text("key,begins,lasts\n4,9:30,PT1H\n")
+    ok("import", "shifts.csv", "--confirm", "data", *shifts)
+    ok("patch", 4, "begins=10:15", "lasts=PT90M", *shifts)
+    with nokv.open("data") as db:
+        changed = kind(begins=time(10, 15), lasts=timedelta(minutes=90))
+        assert dict(db.declare("shifts", key=int, value=kind)) == {**records, 4: changed}
 
 
 @pytest.mark.usefixtures("data")

@@ -2,7 +2,7 @@
 
 import random
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -54,12 +54,14 @@ class Everything:
     home: Address | None = None
     visits: dict[str, datetime] = field(default_factory=dict)
     extra: Any = None
+    took: timedelta | None = None
+    alarm: time | None = None
 
 
 def samples(count):
     rng = random.Random(count)
 
-    def time():
+    def moment():
         usual = datetime(2024, 2, 28) + timedelta(hours=rng.randrange(100), microseconds=rng.choice([0, 1500, 999999]))
         return rng.choice([usual, usual, datetime(2, 1, 1) + timedelta(days=rng.randrange(3_650_000))])
 
@@ -70,21 +72,23 @@ def samples(count):
         Everything(
             id=number - 3,
             text=TEXTS[number % len(TEXTS)],
-            at=time(),
+            at=moment(),
             note=maybe(rng.choice(TEXTS)),
             number=maybe(rng.choice([0, -1, 450, (1 << 63) - 1, -(1 << 63)])),
             real=rng.choice([0.0, -2.5, 1e20, 1e-7, 1.234, rng.random()]),
             flag=maybe(rng.random() < 0.5),
             data=maybe(rng.randbytes(rng.randrange(5))),
-            day=maybe(time().date()),
-            zoned=maybe(time().replace(tzinfo=rng.choice([UTC, timezone(timedelta(hours=-5, minutes=-30))]))),
+            day=maybe(moment().date()),
+            zoned=maybe(moment().replace(tzinfo=rng.choice([UTC, timezone(timedelta(hours=-5, minutes=-30))]))),
             token=maybe(UUID(int=rng.getrandbits(128))),
             price=maybe(Decimal(rng.choice(["0", "19.90", "-0.001", "100", "12345678901234567890.123456789012"]))),
             status=rng.choice(list(Status)),
             labels=rng.sample(TEXTS, rng.randrange(3)),
-            home=maybe(Address(rng.choice(TEXTS), maybe(time().date()))),
-            visits={text: time() for text in rng.sample(TEXTS, rng.randrange(3))},
+            home=maybe(Address(rng.choice(TEXTS), maybe(moment().date()))),
+            visits={text: moment() for text in rng.sample(TEXTS, rng.randrange(3))},
             extra=rng.choice([None, 5, "", "5", "text", {"a": [1, None]}, [], True]),
+            took=maybe(rng.choice([timedelta(0), timedelta(seconds=-1.5), moment() - moment()])),
+            alarm=maybe(moment().time().replace(tzinfo=rng.choice([None, UTC]))),
         )
         for number in range(count)
     ]

@@ -3,7 +3,7 @@
 import json
 import random
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 
 import pytest
 
@@ -27,6 +27,7 @@ def test_the_columns_equal_the_records(nokv_db, monkeypatch):
     rows = table.to_pylist(maps_as_pydicts="strict")
     for row in rows:
         row["extra"] = None if row["extra"] is None else json.loads(row["extra"])
+        row["alarm"] = row["alarm"] and time.fromisoformat(row["alarm"])
     assert rows == [{**asdict(record), "status": record.status.value} for record in records]
     assert view.columns(start=1 << 62).read_all().num_rows == 0
 
