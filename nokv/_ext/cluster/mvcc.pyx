@@ -24,6 +24,8 @@ from nokv._ext.base.cursor cimport (
     KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, kind_of, put_trailer, read_trailer, sequence_of,
 )
 from nokv._ext.read.view cimport Store, View, Walker
+from nokv._ext.typed.packed cimport unpack_row
+from nokv._ext.typed.tokens cimport Span
 
 from bisect import bisect_right
 
@@ -289,20 +291,26 @@ def resolve(bytes key not None, list versions not None, object default_get not N
 cdef class VisibleKeys:
     """Walks the `write` family in either direction, one user key at a time, and picks the version visible at `ts`.
 
-    `key` is None at the end. `record` is the deciding put or delete, or None if the key has no visible one. Once the
+    `key` is None at the end. `record` is the deciding put or delete, or NULL if the key has no visible one. Once the
     budget is used up, `record` means nothing. `sources` is that of `scan_visible`.
+
+    A forward scan of the engine gives its rows in packed pages, so a row is two spans. Each points into an *owner*, which is its
+    page, or its pair if the source is any other iterator.
     """
     cdef Budget budget
     cdef object source, sources
     cdef Py_ssize_t versions_max    # the rows of one key after which the source is replaced, or 0 if it never is
     cdef uint64_t ts
     cdef bint reverse
-    cdef bytes pending_key          # the versioned key of the source's next row, or None at its end
-    cdef bytes pending_record
+    cdef object next_packed         # the source's method that returns its next page, or None
+    cdef Span page                  # the rows of the current page that follow the pending one
+    cdef object pending_owner       # that of the source's next row, or None at its end
+    cdef Span pending_key, pending_record
+    cdef object key_owner, record_owner
     cdef bytes key
-    cdef bytes record               # the deciding record, or None
+    cdef const uint8_t* record
+    cdef size_t record_size
     cdef int kind
-    cdef uint64_t start_ts
     cdef uint64_t commit_ts
     cdef Py_ssize_t rows            # the rows of `key` that were read
     cdef bint has_later             # True if `key` has a put or a delete after `ts`
@@ -316,55 +324,80 @@ cdef class VisibleKeys:
         self.read_from(source)
 
     cdef int read_from(self, source) except -1:
-        self.source = iter(source)
+        self.next_packed = None if self.reverse else getattr(source, "_next_packed", None)
+        self.source = iter(source) if self.next_packed is None else None
+        self.page.size = 0
         return self._pull()
 
     cdef int _pull(self) except -1:
         """Read the source's next row into `pending_key` and `pending_record`."""
+        if self.next_packed is None:
+            self._pull_pair()
+        elif not unpack_row(&self.page, &self.pending_key, &self.pending_record):
+            self._pull_page()
+        if self.pending_owner is not None and self.pending_key.size < KEY_GROUP + 1 + TIMESTAMP_BYTES:
+            raise Corruption(f"not a versioned key: {self.pending_key.start[:self.pending_key.size].hex()}")
+        return 0
+
+    cdef int _pull_pair(self) except -1:
+        cdef bytes key, record
         pair = next(self.source, None)
         if pair is None:
-            self.pending_key = None
+            self.pending_owner = None
             return 0
-        self.pending_key, self.pending_record = pair
-        if self.pending_key is None:
-            raise BytesRequired("a versioned key must be bytes, not None")
-        if PyBytes_GET_SIZE(self.pending_key) < KEY_GROUP + 1 + TIMESTAMP_BYTES:
-            raise Corruption(f"not a versioned key: {self.pending_key.hex()}")
+        key, record = pair
+        if key is None or record is None:
+            raise BytesRequired("a versioned key and its write record must be bytes, not None")
+        self.pending_owner = pair if type(pair) is tuple else (key, record)
+        self.pending_key = Span(PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
+        self.pending_record = Span(PyBytes_AS_STRING(record), PyBytes_GET_SIZE(record))
         return 0
+
+    cdef int _pull_page(self) except -1:
+        cdef bytes page
+        while True:
+            page, has_ended = self.next_packed()
+            self.pending_owner, self.page = page, Span(PyBytes_AS_STRING(page), PyBytes_GET_SIZE(page))
+            if unpack_row(&self.page, &self.pending_key, &self.pending_record):
+                return 0
+            if has_ended:
+                self.pending_owner = None
+                return 0
 
     cdef int step(self) except -1:
         """Advance to the next user key."""
         cdef Py_ssize_t n
-        cdef uint64_t commit_ts, start_ts = 0
-        cdef bytes current
+        cdef uint64_t commit_ts
+        cdef const char* current
+        cdef const uint8_t* record
         cdef int kind
-        self.record = None
+        self.record = NULL
         self.kind = NO_COMMIT
         self.rows = 0
         self.has_later = False
-        if self.pending_key is None:
+        if self.pending_owner is None:
             self.key = None
             return 0
-        current = self.pending_key
-        n = PyBytes_GET_SIZE(current) - TIMESTAMP_BYTES
-        self.key = _decoded_key(<const uint8_t*>PyBytes_AS_STRING(current), n)
+        self.key_owner, current = self.pending_owner, self.pending_key.start
+        n = self.pending_key.size - TIMESTAMP_BYTES
+        self.key = _decoded_key(<const uint8_t*>current, n)
         while True:
             if self.budget is not None:
                 self.budget.rows -= 1
                 if self.budget.rows < 0:
                     return 0
-            commit_ts = get_timestamp(<const uint8_t*>PyBytes_AS_STRING(self.pending_key) + n)
+            commit_ts = get_timestamp(<const uint8_t*>self.pending_key.start + n)
             # Forward, versions come newest first: the first visible one decides. In reverse: the last visible one.
-            if self.reverse or self.record is None:
-                kind = _check_write(self.pending_record, &start_ts)
+            if self.reverse or self.record == NULL:
+                record = <const uint8_t*>self.pending_record.start
+                kind = write_kind(record) if is_write_record(record, self.pending_record.size) else BAD_RECORD
                 if commit_ts > self.ts:
                     self.has_later = self.has_later or kind != WRITE_ROLLBACK
                 elif kind == BAD_RECORD:
-                    raise _bad_record(self.pending_record)
+                    raise _bad_record(record[:self.pending_record.size])
                 elif kind == WRITE_PUT or kind == WRITE_DELETE:
-                    self.record = self.pending_record
+                    self.record_owner, self.record, self.record_size = self.pending_owner, record, self.pending_record.size
                     self.kind = kind
-                    self.start_ts = start_ts
                     self.commit_ts = commit_ts
             self.rows += 1
             if self.rows == self.versions_max:
@@ -372,27 +405,26 @@ cdef class VisibleKeys:
             else:
                 self._pull()
             if (
-                self.pending_key is None
-                or PyBytes_GET_SIZE(self.pending_key) != n + TIMESTAMP_BYTES
-                or memcmp(PyBytes_AS_STRING(self.pending_key), PyBytes_AS_STRING(current), n) != 0
+                self.pending_owner is None
+                or self.pending_key.size != n + TIMESTAMP_BYTES
+                or memcmp(self.pending_key.start, current, n) != 0
             ):
                 return 0
 
     cdef uint64_t dead_since(self, Lifetimes lifetimes) noexcept:
         """Return the timestamp from which on the current key, which is not visible, has no value. A floor is ignored."""
         cdef uint64_t expires_ms
-        if self.record is None:
+        if self.record == NULL:
             return 0
-        expires_ms = write_expires_ms(<const uint8_t*>PyBytes_AS_STRING(self.record))
+        expires_ms = write_expires_ms(self.record)
         return max(self.commit_ts, expires_ms << LOGICAL_BITS) if expires_ms <= lifetimes.now_ms else self.commit_ts
 
     cdef int add_to(self, PackedPairs out, object default_get) except -1:
         """Add the current key, which has a put, with its value."""
-        cdef const uint8_t* record = <const uint8_t*>PyBytes_AS_STRING(self.record)
-        cdef size_t header = write_header_size(record)
-        if out.keys_only or write_is_inline(record):
-            return out.add(self.key, record + header, PyBytes_GET_SIZE(self.record) - header)
-        out.append(self.key, _long_value(default_get, self.key, self.start_ts))
+        cdef size_t header = write_header_size(self.record)
+        if out.keys_only or write_is_inline(self.record):
+            return out.add(self.key, self.record + header, self.record_size - header)
+        out.append(self.key, _long_value(default_get, self.key, write_start_ts(self.record)))
         return 0
 
 
@@ -484,12 +516,12 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
                 break
 
         # 2. A visible commit record decides about the key. Without one, the plain record shows.
-        decided = from_committed and committed.record is not None
+        decided = from_committed and committed.record != NULL
         if decided:
             visible = (
                 committed.kind == WRITE_PUT
                 and committed.commit_ts >= floor
-                and not lifetimes.has_expired(<const uint8_t*>PyBytes_AS_STRING(committed.record))
+                and not lifetimes.has_expired(committed.record)
             )
         else:
             visible = from_plain
