@@ -6,6 +6,7 @@ rounds that alternate. Processor time does not depend on what else the machine r
 """
 
 import argparse
+import enum
 import os
 import statistics
 import tempfile
@@ -28,19 +29,30 @@ INDEXES = {"board": ("project", "updated"), "title": nokv.Index("project", "titl
 type Work = Callable[[], object]
 
 
+class Status(enum.Enum):
+    OPEN = "open"
+    CLOSED = "closed"
+
+
 @dataclass
 class Issue:
+    """The record of docs/guide/records.md."""
+
     id: int
     project: str
     title: str
     updated: datetime
+    status: Status = Status.OPEN
+    assignee: int | None = None
     points: int = 1
     labels: list[str] = field(default_factory=list)
 
 
 def issue(number: int) -> Issue:
     updated = START + timedelta(minutes=number)
-    return Issue(number, f"project {number % 20}", f"Issue number {number}", updated, number % 13, ["bug", "web"])
+    return Issue(
+        number, f"project {number % 20}", f"Issue {number}", updated, points=number % 13, labels=["bug", "web"]
+    )
 
 
 def cost(work: Work, pids: list[int]) -> tuple[float, float]:

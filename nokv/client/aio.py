@@ -208,13 +208,17 @@ class AsyncWrites(AsyncReads):
         if not self._needs_transaction(backend):
             try:
                 if ttl_ms is None:
-                    return await backend.write_one(raw, value, timeout_s)
-                return await backend.put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+                    await backend.write_one(raw, value, timeout_s)
+                else:
+                    await backend.put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+                return None
             except NotFound:  # The family may have been declared, which the detour finds out.
                 pass
         if ttl_ms is None:
-            return await self._writes(backend).write_one(raw, value, timeout_s)
-        return await self._writes(backend).put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+            await self._writes(backend).write_one(raw, value, timeout_s)
+        else:
+            await self._writes(backend).put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
+        return None
 
     async def delete(
         self, key: Buffer, *, expect: int | None = None, sync: object = None, timeout_s: Timeout = None

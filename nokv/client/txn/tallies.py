@@ -30,7 +30,7 @@ class Tally:
         layout: bytes | None = b""
         if plan is not None:
             self.summarizer = plan.begin()
-            layout = plan.source and layout_of(plan.source)
+            layout = None if plan.source is None else layout_of(plan.source)
         self._question = Question(space.id, skipped, claims, layout or b"")
         self._can_ask = layout is not None
 

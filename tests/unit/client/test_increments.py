@@ -16,7 +16,9 @@ from tests.sim.cluster.stage import A, B, Tap, play
 
 async def one_request_for_a_lone_call_and_for_many(stage):
     db = await stage.client()
-    numbers, tap = db.typed(key=bytes, value=int), Tap(db)
+    numbers = db.typed(key=bytes, value=int)
+    await numbers.increment(B, 0)  # A view's first write notes its encodings.
+    tap = Tap(db)
     assert [await db.increment(A), await db.increment(A, 2.5), await numbers.increment(B, -7)] == [1, 3.5, -7]
     assert await asyncio.gather(*(numbers.increment(B, 2) for _ in range(50))) == list(range(-5, 95, 2))
     assert tap.requests == ["ADD"] * 4
