@@ -3,15 +3,17 @@
 import contextlib
 import json
 import math
+import struct
 from binascii import crc32
 from dataclasses import dataclass, field, replace
-from datetime import date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Literal
 from uuid import UUID
 
 import msgspec
 
+from nokv._ext.typed.arrays import BatchBuilder, TooLarge
 from nokv._ext.typed.entries import Changes
 from nokv._ext.typed.rows import encode_int
 from nokv.api.schema.changes import Wanted, declared
@@ -87,18 +89,35 @@ def declarations() -> Target:
 
 
 def record_fields() -> Target:
-    """Whatever the check of a declared family accepts, the class must decode, and the reader must find the same
-    fields."""
+    """Whatever the check of a declared family accepts, the class must decode, and the reader and the builder of Arrow's
+    arrays must find the same fields."""
     keeper = keeper_for("people", DECLARATION)
     names = ("name", "born", "age", "height", "kind", "is_known", "token", "owes", "home.city")
     read = FieldReads(SCHEMA).decoder(names, keys=False)
     decoder = msgspec.json.Decoder(Person, strict=False)
     plain = msgspec.json.encode(PEOPLE[0])
+    places, columns = FieldReads(SCHEMA).plain((*names, "home.since", "places"))
+    types = [place.type for place in places]
+
+    def check_arrays(data: bytes) -> None:
+        """A row that fails halfway must leave no trace, and any other has the values of the reader."""
+        builder, rows = BatchBuilder(columns, types), [(KEY, plain)]
+        builder.add(rows)
+        for row in (KEY, data), (KEY, plain):
+            with contextlib.suppress(ValueError, TooLarge):
+                builder.add([row])
+                rows.append(row)
+        assert builder.count == len(rows)
+        for kind, array, values in zip(types, builder.take(), columns.lists_of(rows), strict=True):
+            found = array.objects or [_value_in(array.buffers, kind.name, at) for at in range(len(rows))]
+            expected = values if array.objects else list(map(_as_in_arrow, values))
+            assert repr(found) == repr(expected), kind
 
     def parse(view: memoryview) -> None:
         data = bytes(view)
         keep_unknown(known_fields(Place), b'{"city":"a"}', data)
         Changes(keeper).write(KEY, data, plain, None, False, False)  # Any bytes may be stored before a declaration.
+        check_arrays(data)
         keeper.check(KEY, data)
         json.loads(data)
         person = decoder.decode(data)
@@ -109,3 +128,22 @@ def record_fields() -> Target:
 
     spaced = json.dumps(json.loads(msgspec.json.encode(PEOPLE[1])), indent=1).encode()
     return Target([*map(msgspec.json.encode, PEOPLE), spaced], parse, (2, 100, 3000))
+
+
+def _value_in(buffers: list[bytearray], kind: str, at: int) -> Any:
+    """Read one value of an array, as Arrow's format defines it."""
+    validity, values, *data = buffers
+    if not validity[at // 8] >> at % 8 & 1:
+        return None
+    if kind == "bool":
+        return bool(values[at // 8] >> at % 8 & 1)
+    if kind == "str":
+        start, end = struct.unpack_from("ii", values, 4 * at)
+        return data[0][start:end].decode()
+    return memoryview(values).cast({"int": "q", "float": "d", "date": "i", "datetime": "q"}[kind])[at]
+
+
+def _as_in_arrow(value: Any) -> Any:
+    if isinstance(value, datetime):
+        return (value - datetime(1970, 1, 1, tzinfo=value.tzinfo and UTC)) // timedelta(microseconds=1)
+    return (value - date(1970, 1, 1)).days if isinstance(value, date) else value
