@@ -7,13 +7,11 @@ that a program would have written, whatever the file had.
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from nokv._ext.typed.entries import Changes, Keeper
+from nokv._ext.typed.entries import Keeper
 from nokv._ext.typed.fields import FieldReader
-from nokv._ext.typed.parts import leading_parts
 from nokv.api.schema import model
 from nokv.api.schema.layouts import layout_codec
 from nokv.api.schema.paths import Place
@@ -37,8 +35,7 @@ from nokv.backup.transfer.record_cells import (
     scalar_reader,
     table_columns,
 )
-from nokv.backup.transfer.repeats import RepeatedKeys
-from nokv.errors import Duplicate, UsageError
+from nokv.errors import UsageError
 
 PLANS_MAX = 256
 UUID_BYTES = 16
@@ -284,28 +281,3 @@ def checked(batches: Iterable[list[Row]], keeper: Keeper, name: str, kind: str) 
             except UsageError as error:
                 raise _located(name, number, kind, error, keeper.name) from None
         yield batch
-
-
-def with_unique_values(batches: Iterable[list[Row]], keeper: Keeper, name: str) -> Iterator[list[Row]]:
-    """Yield batches whose keys are distinct. Raise Duplicate if two rows have the same values in a unique index."""
-    plans = [plan for plan in keeper.indexes if plan.is_unique]
-    if not plans:
-        yield from batches
-        return
-    with closing(RepeatedKeys()) as repeats:
-        for batch in batches:
-            changes = Changes(keeper, indexes=plans)
-            for key, value, _expiry in batch:
-                changes.write(key, None, value, None, True, False)
-            entries = changes.unique_entries()
-            changes.finish([None] * len(entries))  # This finds those within the batch, and can name their keys.
-            repeats.add(entries)
-            if repeats.example is not None:
-                break
-            yield batch
-        repeats.finish()
-    if (entry := repeats.example) is not None:
-        plan = next(plan for plan in plans if entry.startswith(plan.prefix))
-        values = ", ".join(repr(part) for part, _end in leading_parts(entry.removeprefix(plan.prefix)))
-        problem = f"{name}: several rows have the same values in the unique index {plan.name!r}: {values:.200}"
-        raise Duplicate(problem, index=plan.name, hint=f"make them differ in {plan.definition}")

@@ -190,6 +190,20 @@ def test_duplicates_within_the_file_store_nothing(place, load, capsys, monkeypat
     assert "same" in capsys.readouterr().err.lower() and not stored(place)
 
 
+@pytest.mark.parametrize("place", ["directory", "shared", "cluster"], indirect=True)
+def test_the_unique_value_of_a_stored_record_stores_nothing_unless_it_is_replaced(place, load, capsys, monkeypatch):
+    monkeypatch.setattr(reading, "BATCH_CHARACTERS", 10)
+    with place.issues() as issues:
+        issues.put(9, issue(9))
+    last = "3,web,ISSUE 9,2026-01-02\n"
+    refused = f"{HEADER}\n1,web,A,2026-01-02\n2,web,B,2026-01-02\n{last}"
+    assert load(refused, "--dry-run") == load(refused) == 4
+    assert capsys.readouterr().err.count("the row 3 and the stored record 9 have the same values") == 2
+    assert stored(place) == [issue(9)]
+    assert load(f"{HEADER}\n9,web,A,2026-01-02\n{last}") == load(f"{HEADER}\n{last}") == 0
+    assert [record.title for record in stored(place)] == ["ISSUE 9", "A"] and not place.faults()
+
+
 def test_options_name_and_drop_columns(place, load):
     assert load("1,x,web,Issue 1,2026-01-02\n", "--columns", "id,-,project,title,updated") == 0
     assert load(f"{HEADER},colour\n2,web,Issue 2,2026-01-03,red\n", "--drop-fields", "--key-column", "id:int") == 0

@@ -202,6 +202,7 @@ class _DryRun:
     def __init__(self, opened: ExitStack, target: Target, timeout_s: float) -> None:
         self.replaced = 0
         self._db: Reader | None = None
+        self._opened, self._target, self._timeout_s = opened, target, timeout_s
         if target.workdir is not None:
             require_readable(target.workdir, write=True)
             if not os.path.exists(target.workdir) or not os.listdir(target.workdir):
@@ -211,6 +212,10 @@ class _DryRun:
         except NotFound:
             if target.family is None:  # a missing family is fine: the import would create it
                 raise
+
+    def opened_rows(self) -> BulkRows:
+        """Open the target's family, which must exist, for reading."""
+        return self._opened.enter_context(open_target(self._target, write=False, timeout_s=self._timeout_s))
 
     def put_many(self, rows: list[Row]) -> None:
         if self._db is not None:
@@ -555,9 +560,10 @@ def _import_file(
                         batches = _with_header_checked(batches, odd_rows, file)
                 batches = _with_keys_counted(batches, repeats, source)
                 if source.keeper is not None and not source.keep_last:
-                    from nokv.backup.transfer.record_reading import with_unique_values
+                    from nokv.backup.transfer.unique_values import with_unique_values
 
-                    batches = with_unique_values(batches, source.keeper, file)
+                    stored = db.opened_rows() if isinstance(db, _DryRun) else db
+                    batches = with_unique_values(batches, source.keeper, file, stored)
                 if source.keep_last or loader.is_dry_run:
                     loader.store(batches, extent)
                 else:
