@@ -86,8 +86,9 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
 
     def family(self, name: str, **options: Any) -> Typed[K, V]:
         """Return a view of the family `name` with the same types."""
-        whole = self._whole()
-        return self._beside(whole.family(name) if whole._kind == "transaction" else whole.family(name, **options))
+        if self.raw._kind in ("transaction", "batch"):  # These take no options, and create no family.
+            return self._beside(self._whole().family(name))
+        return self._beside(self.raw.family(name, **options))
 
     def add(self, record: V, **options: Unpack[AddOptions]) -> K:
         """Store a new record in a declared family, and return its key. Raise Duplicate if that key exists.

@@ -192,12 +192,11 @@ async def _check_adoption(db: Any, wanted: Wanted, declaration: Declaration, con
         rows = await _next_rows(scan)
         if rows and convert is not None and wanted.upgrades:
             # Nothing records their version. If none can be of the second, they are of the first.
-            if (
-                wanted.version == 2
-                and wanted.schema.value.form == "json"
-                and not any(_fits(keeper, row) for row in rows)
-            ):
-                return True
+            if wanted.version == 2 and wanted.schema.value.form == "json":
+                while rows and not any(_fits(keeper, row) for row in rows):
+                    rows = await _next_rows(scan)
+                if not rows:
+                    return True
             raise SchemaMismatch(
                 f"the family {wanted.family!r} has records, but no declaration that says which version they have",
                 hint="declare it once with their class and their version, and without upgrade=",

@@ -11,6 +11,7 @@ import pydantic
 import pytest
 
 import nokv
+from nokv.api.schema import procedures
 from tests.unit.records.issues import INDEXES, START, Issue, issue
 
 
@@ -193,3 +194,18 @@ def test_a_model_may_rename_the_fields_of_a_dataclass_in_it(db):
     parcels = db.declare("parcels", key=int, value=Parcel)
     parcels[1] = Parcel(PAGE=Page(1, "a"))
     assert parcels[1].page == Page(1, "a")
+
+
+def test_no_record_is_upgraded_that_an_undeclared_view_has_converted_already(db, monkeypatch):
+    @dataclass
+    class Cube:
+        edge: float
+
+    monkeypatch.setattr(procedures, "STEP_ROWS_MAX", procedures.FETCHED_ROWS)
+    family = db.family("boxes", create=True)
+    family.typed(key=int, value=Box).put_many({number: Box(number) for number in range(100)})
+    cubes = family.typed(key=int, value=Cube)
+    cubes[100] = Cube(5.0)
+    with pytest.raises(nokv.SchemaMismatch, match="which version"):
+        db.declare("boxes", key=int, value=Cube, version=2, upgrade={2: lambda old: {"edge": old.get("side", 1.0)}})
+    assert cubes[100] == Cube(5.0)

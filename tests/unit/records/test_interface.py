@@ -241,6 +241,7 @@ async def test_the_view_of_a_batch_or_a_transaction_takes_a_family(db):
         async with entered(begin()) as writes:
             view.within(writes).put("a", Old("a", cents), family=other)
             view.within(writes).put_many({"b": Old("b", cents)}, family="other")
+            view.within(writes).family("other").put("b", Old("b", cents))
         assert await listed(other.typed(key=str, value=Old).scan(keys=False)) == [Old("a", cents), Old("b", cents)]
     with pytest.raises(TypeError, match="'family'"):
         await resolved(view.put("a", Old("a", 1), family=other))
