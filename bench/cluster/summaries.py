@@ -43,7 +43,6 @@ class Issue:
     title: str
     updated: datetime
     status: Status = Status.OPEN
-    assignee: int | None = None
     points: int = 1
     labels: list[str] = field(default_factory=list)
 

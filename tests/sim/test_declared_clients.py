@@ -66,6 +66,7 @@ def test_a_patch_keeps_an_expiry_of_which_its_client_learns_before_the_commit():
     play(script)
 
 
+@pytest.mark.long
 def test_a_build_announces_the_expiry_mark_that_a_killed_client_has_left():
     async def script(stage: Stage) -> None:
         builder, writer = await stage.client(), await stage.client()
@@ -94,6 +95,7 @@ def test_a_build_announces_the_expiry_mark_that_a_killed_client_has_left():
     play(script)
 
 
+@pytest.mark.long
 def test_the_duplicates_of_an_interrupted_build_do_not_fail_another_program():
     def interrupt(_done):
         raise ZeroDivisionError
@@ -129,6 +131,7 @@ def test_a_range_with_too_many_entries_is_deleted_in_several_transactions():
         play(script)
 
 
+@pytest.mark.long
 def test_the_steps_of_a_build_and_of_an_upgrade_are_bounded_by_size():
     async def script(stage: Stage) -> None:
         db, done = await stage.client(), []

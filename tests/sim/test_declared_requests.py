@@ -5,6 +5,8 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
+import pytest
+
 from nokv.api.hidden import RECORDS_FAMILY
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.records import Item, declare_items
@@ -103,6 +105,7 @@ def test_a_page_has_a_record_that_has_entered_it_after_the_guess():
     play(script)
 
 
+@pytest.mark.long
 def test_writers_of_different_records_do_not_conflict():
     async def script(stage: Stage) -> None:
         await divided(stage, ["group", "tag", "name"])

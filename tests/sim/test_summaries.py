@@ -151,6 +151,7 @@ def test_pages_that_a_store_cannot_summarize_come_as_rows(moved):
     play(script)
 
 
+@pytest.mark.long
 def test_a_group_that_the_programs_enum_lacks_raises_as_in_a_scan(moved):
     async def script(stage: Stage) -> None:
         db = await stage.client()

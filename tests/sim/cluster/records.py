@@ -49,6 +49,8 @@ LONG_TTL_MS = 10**8
 FACTOR = 1000
 """The upgrade multiplies each price by this. The prices of the first version are below it."""
 LEASE_S = 0.4
+SMALL_READS = {"client.txn.keeping.READ_AT_ONCE": 2, "engine.own_entries.PAGE_ROWS_FIRST": 2}
+"""With these, most commits count as long, and the scan of an index has several pages."""
 
 
 @dataclass
@@ -481,7 +483,8 @@ class RecordsSim(ClusterSim):
 
     def run(self) -> ClusterReport:
         step_rows = self.random.choice((2, 5, 2048))
-        with knobs({"api.schema.procedures.STEP_ROWS_MAX": step_rows, "client.declarations.LEASE_S": LEASE_S}):
+        sizes = {"api.schema.procedures.STEP_ROWS_MAX": step_rows} | (SMALL_READS if self.seed % 3 == 1 else {})
+        with knobs({**sizes, "client.declarations.LEASE_S": LEASE_S}):
             report = super().run()
         report.faults |= self.told.seen
         return report
