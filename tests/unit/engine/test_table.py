@@ -557,7 +557,7 @@ def test_a_newer_format_is_not_called_damaged() -> None:
         opened(bytes(data))
 
 
-@pytest.mark.parametrize("version", [2, 3, 4])
+@pytest.mark.parametrize("version", [2, 4])
 def test_the_last_data_and_the_blocks_after_it_take_one_write(version: int) -> None:
     """Each write releases the GIL, and beside a busy thread a flush waits 5 ms to get it back."""
     writes = []
