@@ -147,7 +147,9 @@ def with_engine_lock(code: str) -> str:
     """Make each function of Cython's output that Python can call hold the engine lock (nokv/_ext/runtime/lock.h)."""
 
     def functions(name: str) -> re.Pattern[str]:
-        return re.compile(rf"^((?:CYTHON_UNUSED )?static [^;(]*\b({name})\([^;{{]*\{{)$(.*?^\}})", re.M | re.S)
+        # Indentation shows neither end of a function, because Cython also counts the braces in character literals.
+        head = rf" *(?:CYTHON_UNUSED )?static [^;(]*\b({name})\([^;{{]*\{{"
+        return re.compile(rf"^({head})$(.*?/\* function exit code \*/)", re.M | re.S)
 
     # A function that calls lock_now() takes the lock itself, so its wrapper must not.
     bodies = functions(r"__pyx_pf_\w+")

@@ -10,7 +10,7 @@ from cpython.object cimport PyObject
 from libc.stdint cimport uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
-from nokv._ext.db.following cimport follow, nokv_coarse_ns
+from nokv._ext.db.following cimport follow, is_due, nokv_coarse_ns
 from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
@@ -38,12 +38,12 @@ cdef class Core(WritableStore):
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
-        follow(self, self._follow_due_ns)
-        if SIDE_BY_SIDE and default is not UNREAD:
+        if SIDE_BY_SIDE and default is not UNREAD and not is_due(self._follow_due_ns):
             value = get_unlocked(<PyObject*>self, 0, key, &self.sequence)
             if value is not False:
                 return default if value is None else value
         lock_now()
+        follow(self, self._follow_due_ns)
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         return self.read(0, key, self.sequence, default, 0)

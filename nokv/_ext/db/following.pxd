@@ -3,7 +3,6 @@
 from libc.stdint cimport int64_t
 
 from nokv._ext.base.budget cimport refuse_inline
-from nokv._ext.runtime.lock cimport lock_now
 
 cdef extern from *:
     """
@@ -23,10 +22,13 @@ cdef extern from *:
     """
     int64_t nokv_coarse_ns() noexcept nogil
 
+cdef inline bint is_due(int64_t due_ns) noexcept:
+    """Return True if the time `due_ns` has come. That is 0 for a handle that does not follow."""
+    return due_ns != 0 and nokv_coarse_ns() >= due_ns
+
 cdef inline int follow(object handle, int64_t due_ns) except -1:
-    """Call the handle's `_follow` if the time `due_ns` has come. That is 0 for a handle that does not follow."""
-    if due_ns and nokv_coarse_ns() >= due_ns:
-        lock_now()
+    """Call the handle's `_follow` if that is due. The caller holds the engine lock."""
+    if is_due(due_ns):
         refuse_inline()
         handle._follow()
     return 0

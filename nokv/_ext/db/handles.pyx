@@ -14,7 +14,7 @@ from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
-from nokv._ext.db.following cimport follow
+from nokv._ext.db.following cimport follow, is_due
 from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
@@ -194,12 +194,12 @@ cdef class Family(FamilyRef):
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
-        follow(self, self._follow_due_ns)
-        if SIDE_BY_SIDE and default is not UNREAD:
+        if SIDE_BY_SIDE and default is not UNREAD and not is_due(self._follow_due_ns):
             value = get_unlocked(<PyObject*>self.core, self.number, key, &self.core.sequence)
             if value is not False and not self._dropped:
                 return default if value is None else value
         lock_now()
+        follow(self, self._follow_due_ns)
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         self.check()
