@@ -67,7 +67,7 @@ class DirectoryEndpoint:
 
     def _open(self, *, write: bool) -> BulkRows:
         require_readable(self._path, write=write)
-        db = open_directory(self._path, write=write, create=write)
+        db = open_directory(self._path, write=write, create=write, join=True)
         try:
             return DirectoryRows(db, self._family, create_family=write)
         except BaseException:

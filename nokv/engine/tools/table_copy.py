@@ -12,6 +12,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.sst.table import Table
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.db import DB
+from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.server_api import has_entries, has_key_versions, prepare_ingest, replace_ranges
 from nokv.engine.sst.external import LINKED_SEQUENCE_MAX, open_linked, place, touches
 from nokv.engine.sst.table import LOWEST_TRAILER, join, table_name
@@ -24,12 +25,12 @@ _NOT_ONLY_LIVE_ROWS = ("deletes", "range_deletes", "expiring", "value_files")  #
 def copy_tables(source: DB, target: DB, progress: Callable[[int, int], None]) -> int:
     """Copy the suitable tables of the read-only `source` durably, and return their number.
 
-    `target` must not be shared. Nothing is copied unless it is empty, and its families have the ids of those of
+    Nothing is copied unless `target` is empty and not shared, and its families have the ids of those of
     `source`. `progress(done_bytes, total_bytes)` is called after each table."""
     families = source.families()
     if source.mode != "standalone" or families != target.families() or any(map(has_key_versions, (source, target))):
         return 0
-    if has_entries(target, [(name, None, None) for name in families]):
+    if is_shared(target.path) or has_entries(target, [(name, None, None) for name in families]):
         return 0
     if any(RECORDS_FAMILY in db._stored_families() for db in (source, target)):
         return 0  # A table may have entries of the source's indexes, and would bypass those of the target.

@@ -66,7 +66,18 @@ def test_the_declaration_the_indexes_and_the_counter_arrive(place, kinds, option
         assert issues.ttl(7)
 
 
-@pytest.mark.parametrize("kind", ["directory", "cluster"])
+def test_an_empty_shared_directory_that_a_program_has_open_gets_everything(place):
+    source, target = place("a", "directory"), place("b", "shared")
+    pairs = {b"%06d" % number: b"value" for number in range(5000)}
+    with source.open() as db:
+        db.put_many(pairs)
+        db.compact()  # Any other empty directory would take these tables as files.
+    with target.open() as db:
+        assert copy(source, target) == 0
+        assert dict(db.scan()) == pairs
+
+
+@pytest.mark.parametrize("kind", ["directory", "shared", "cluster"])
 def test_a_family_is_copied_within_its_database(place, kind):
     both = place("a", kind)
     fill(both)
