@@ -215,7 +215,7 @@ class Reader:
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
 
             # The result is either the key at which the store has stopped without a pair, or (pairs, more follow).
-            result, *parts = results_of(packed, 2 if question else 1)
+            result, *parts = results_of(packed, 2, partial=True) if question else results_of(packed, 1)
             if isinstance(result, bytes) and first <= result and (not last or result < last):
                 return [], result, route  # All keys up to this one are deleted, expired or newer.
             if not isinstance(result, tuple):
@@ -226,7 +226,7 @@ class Reader:
             if notes_expiry and reply.commit_ts == NONE_EXPIRES:
                 pairs = LastingPairs(pairs)
             last_key = pairs[-1][0] if pairs else None
-            if last_key is not None and any(parts):
+            if last_key is not None and parts:
                 pairs = SummarizedPage(parts[0], scan._replace(low=first, high=last_key + b"\0", question=None))
             return pairs, last_key if more else None, route
 

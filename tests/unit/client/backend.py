@@ -13,6 +13,7 @@ class Backend(Stores):
     """Notes each request in `calls` and each commit in `commits`. The cluster's clock is the event loop's."""
 
     mode, compares_values, has_priority = "cluster", True, False
+    declarations = None
     last_held = backend_module.Backend.last_held
     expiries_of = backend_module.Backend.expiries_of
     renews_timeout = backend_module.Backend.renews_timeout

@@ -20,6 +20,7 @@ from nokv._ext.cluster.mvcc import (
     write_extras,
 )
 from nokv._ext.cluster.transaction import is_step
+from nokv.cluster.keyspace import in_area
 from nokv.cluster.multiraft.endpoint import MESSAGE_BYTES_MAX
 from nokv.cluster.mvcc.counting import present_token, present_version
 from nokv.cluster.mvcc.locks import decode_lock
@@ -36,7 +37,7 @@ from nokv.cluster.mvcc.requests import (
     encode_answer,
 )
 from nokv.cluster.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome, scan_locks
-from nokv.cluster.raftstore.data.scans import wants_versions
+from nokv.cluster.raftstore.data.scans import FAMILIES, VERSIONS, wants_versions
 from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
 from nokv.pb import (
     admin_pb2,
@@ -277,6 +278,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
                 for key in sorted(self.cluster.versions, reverse=bool(flags & 1))
                 if start <= key and (not end or key < end) and self.cluster.read(key, group.read_ts) is not None
             ]
+            keys = [key for key in keys if flags & (FAMILIES | VERSIONS) or not in_area(key)]
             shown = keys[: min(limit or ANSWER_ROWS, ANSWER_ROWS)]
             pairs = [(key, self.cluster.read(key, group.read_ts)) for key in shown]
             if flags & 4:

@@ -111,9 +111,9 @@ async def keys_of_an_older_client(db):
 
 
 def test_batches_do_not_use_up_the_numbers_of_families():
-    kept = batch_family(Keyspace("a", 256), frozenset())
+    kept = batch_family(Keyspace("a", 256), frozenset(), 0)
     for number in range(257, 1000):
-        assert family_of_batch_id(batch_family(Keyspace("a", number), frozenset()).id) != kept.space
+        assert family_of_batch_id(batch_family(Keyspace("a", number), frozenset(), 0).id) != kept.space
     assert family_of_batch_id(kept.id) is kept.space
 
 

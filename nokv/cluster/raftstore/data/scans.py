@@ -108,9 +108,9 @@ def run_scan(
 
 
 def answer_question(commands: bytes, command: Scan, result: PackedResult) -> list[PackedResult]:
-    """Return the two results of a scan with a question, given that of the scan alone.
+    """Return the results of a scan with a question, given that of the scan alone.
 
-    These are its last key and the part that stands for its pairs, or else the result itself and no part.
+    These are its last key and the part that stands for its pairs, or else only the result itself.
     """
     from nokv.cluster.mvcc.summaries import decode_question, part_of
 
@@ -119,7 +119,7 @@ def answer_question(commands: bytes, command: Scan, result: PackedResult) -> lis
         (pairs, more), (_start, _end, _limit, flags) = result, command
         if pairs and (part := part_of(question, pairs, has_values=not flags & KEYS_ONLY)) is not None:
             return [(PackedPairs([(pairs.last, b"")], keys_only=True), more), part]
-    return [result, None]
+    return [result]
 
 
 def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None, None, bytes]:
