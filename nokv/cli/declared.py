@@ -88,6 +88,9 @@ class DeclaredTypes:
         """Return the values of a bound of an index: its first fields, which the parts of the key may follow."""
         places = index_places(Paths(self.schema), index.definition)
         parts = [*((place.name, place.indexed_type) for place in places), *self._keys.parts]
+        _, first = parts[0]
+        if first.is_optional and word.decode(errors="replace") in NONE_WORDS:  # as in `patch`, even for a text
+            return (None,)
         return _values_of(word, parts, f"a bound of the index {index.definition.name!r}", is_bound=True)
 
     # -- printing -----------------------------------------------------------------------------------------------------

@@ -209,6 +209,22 @@ def test_no_command_stores_a_duration_or_a_time_that_the_program_cannot_read(lib
 
 
 @pytest.mark.usefixtures("data")
+def test_none_finds_the_records_whose_optional_text_is_empty():
+    with nokv.open("data") as db:
+        people = db.declare("people", key=int, value=Person, indexes={"note": "note"})
+        people.put_many({1: Person("Ada"), 2: Person("Bob", note="None")})
+    by_note = ("--index", "note", "--family", "people", *AT)
+    assert numbers("None", *by_note) == [1] and numbers('("None",)', *by_note) == [2]
+
+
+@pytest.mark.usefixtures("data")
+def test_an_import_names_a_repeated_key_by_its_type():
+    Path("rows.csv").write_text("id,project,title,updated\n" + "77,web,A,2026-01-02\n" * 2)
+    assert "several rows have the key 77\n" in refusal("import", "rows.csv", *ISSUES)
+    assert "such as 77, which" in ok("import", "rows.csv", "--keep-last", *ISSUES)
+
+
+@pytest.mark.usefixtures("data")
 def test_patch_converts_each_value_and_leaves_the_other_bytes_alone():
     people = ("--family", "people", *AT)
     with nokv.open("data") as db:

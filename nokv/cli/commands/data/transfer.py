@@ -491,11 +491,17 @@ def import_(
                 db.sync()  # An error reports the rows before it as stored, so they must be durable too.
 
     # 3. Report the result.
-    _report_import(file, kind, rows, repeats, db if isinstance(db, _DryRun) else None, output)
+    _report_import(file, kind, rows, repeats, db if isinstance(db, _DryRun) else None, keeper, output)
 
 
 def _report_import(
-    file: str | None, kind: str | None, rows: int, repeats: RepeatedKeys, dry_run: _DryRun | None, output: str
+    file: str | None,
+    kind: str | None,
+    rows: int,
+    repeats: RepeatedKeys,
+    dry_run: _DryRun | None,
+    keeper: Keeper | None,
+    output: str,
 ) -> None:
     """Print how many rows were imported, or would be, and how many of them have replaced others."""
     payload: dict[str, Any] = {"file": file, "format": kind, "rows": rows}
@@ -507,10 +513,18 @@ def _report_import(
     if repeats.example is not None:
         text += (
             f"\n{counted(repeats.count, 'row')} {'would replace' if dry_run else 'replaced'} an earlier row "
-            f"with the same key, such as {format_literal(repeats.example, limit=80)}, "
+            f"with the same key, such as {_key_text(repeats.example, keeper, format_literal)}, "
             f"which leaves {counted(rows - repeats.count, 'key')}"
         )
     emit("import", payload, output, lambda _: text)
+
+
+def _key_text(key: bytes, keeper: Keeper | None, undeclared: Callable[..., str]) -> str:
+    if keeper is None:
+        return undeclared(key, limit=80)
+    from nokv.cli.declared import DeclaredTypes
+
+    return DeclaredTypes(keeper.name, keeper.declaration).key_text(key, limit=80)
 
 
 def _keeper_at(target: Target, timeout_s: float) -> Keeper | None:
@@ -625,8 +639,9 @@ def _with_keys_counted(batches: Iterable[list[Row]], repeats: RepeatedKeys, sour
     def check() -> None:
         if repeats.example is not None and not source.keep_last:
             unique = "add a --key-column or --number-rows to make the keys unique; " * can_add_keys
+            key = _key_text(repeats.example, source.keeper, format_key)
             raise UsageError(
-                f"{source.path}: several rows have the key {format_key(repeats.example, limit=80)}",
+                f"{source.path}: several rows have the key {key}",
                 hint=f"{unique}--keep-last keeps only the last row of each key",
             )
 
