@@ -61,7 +61,7 @@ def _claims(batch: list[Row], keeper: Keeper, plans: list[IndexPlan]) -> dict[by
         changes.write(key, None, value, None, True, False)
     entries = dict.fromkeys(changes.unique_entries())
     changes.finish([None] * len(entries))
-    return {entry: key for entry, key, _expiry in changes.writes if entry in entries}
+    return {entry: key for entry, key, _expiry in changes.writes if entry in entries and key is not None}
 
 
 async def _owners(entries: list[bytes], db: Any) -> Any:
