@@ -83,7 +83,7 @@ def _msgspec_shape(info: Any, enclosing: tuple[type, ...]) -> Shape:
 
 
 def _optional(shape: Shape) -> Shape:
-    return Shape(shape.kind, items=shape.items, fields=shape.fields, is_optional=True)
+    return Shape(shape.kind, items=shape.items, fields=shape.fields, is_optional=True, zone=shape.zone)
 
 
 def _may_spell_null(kind: type) -> bool:
@@ -117,10 +117,12 @@ def _require_plain_fields(kind: Any, names: list[str]) -> None:
 
 def _pydantic_shape(schema: Mapping[str, Any]) -> Shape:
     """Return the shape of a core schema. Validators, serializers, aliases and constraints are further entries of it."""
+    from pydantic_core import TzInfo
+
     entries = {name for name, entry in schema.items() if entry is not False and entry is not None} - _PYDANTIC_NOTES
     match schema["type"]:
         case name if name in _PYDANTIC_SCALARS and not entries:
-            return Shape(_PYDANTIC_SCALARS[name])
+            return Shape(_PYDANTIC_SCALARS[name], zone=TzInfo)
         case "list" if entries == {"items_schema"}:
             return Shape(list, items=_pydantic_shape(schema["items_schema"]))
         case "dict" if entries == {"keys_schema", "values_schema"} and schema["keys_schema"] == {"type": "str"}:

@@ -16,12 +16,12 @@ from libc.math cimport isfinite
 from nokv._ext.typed.numbers cimport parse_short_number
 from nokv._ext.typed.tokens cimport Span
 
-from datetime import UTC
+from datetime import UTC, timedelta, timezone
 from sys import intern
 
 import_datetime()
 
-cdef object UTC_ZONE = UTC, ABSENT = object()
+cdef object UTC_ZONE = UTC, MINUTE = timedelta(minutes=1), ABSENT = object()
 
 cdef enum:
     FIRST_SURROGATE = 0xD800
@@ -36,17 +36,18 @@ cdef class Shape:
     """The exact class of a value, and the shapes of its parts.
 
     `items` is the shape of a list's or a tuple's items, or of the values of a dict whose keys are text. `fields` has
-    the names and shapes of a record's fields. If `is_optional` is true, None fits too."""
+    the names and shapes of a record's fields. If `is_optional` is true, None fits too. `zone` is the class of the time zones
+    that the library gives a datetime which it has read, so that such a record can be written again without the check."""
 
-    cdef readonly object kind
+    cdef readonly object kind, zone
     cdef readonly Shape items
     cdef readonly tuple fields
     cdef bint is_optional
 
-    def __cinit__(self, kind, *, Shape items=None, fields=(), bint is_optional=False):
+    def __cinit__(self, kind, *, Shape items=None, fields=(), bint is_optional=False, zone=timezone):
         if (items is not None) != (kind in (list, tuple, dict)):
             raise TypeError("a list, a tuple or a dict has items, and nothing else has")
-        self.kind, self.items, self.is_optional = kind, items, is_optional
+        self.kind, self.items, self.is_optional, self.zone = kind, items, is_optional, zone
         self.fields = tuple([(intern(<str?>name), <Shape?>shape) for name, shape in fields])
 
     def fits(self, value):
@@ -73,7 +74,8 @@ cdef class Shape:
                 if not self.items.has(item):
                     return False
         elif PyDateTime_Check(value):
-            return value.tzinfo is None or value.tzinfo is UTC_ZONE
+            zone = value.tzinfo
+            return zone is None or zone is UTC_ZONE or (type(zone) is self.zone and not zone.utcoffset(None) % MINUTE)
         for field in self.fields:
             if not (<Shape>(<tuple>field)[1]).has(getattr(value, (<tuple>field)[0], ABSENT)):
                 return False

@@ -183,6 +183,8 @@ def _refusal(stored: Declaration, wanted: Wanted, change: str) -> SchemaMismatch
 
 
 def _merged_schema(stored: Schema, wanted: Schema) -> Schema:
+    if stored == wanted:  # as at almost every start of a program
+        return stored
     key = _merged_key(stored.key, wanted.key)
     if stored.key_fields != wanted.key_fields:
         raise _Incompatible("other fields make up the key")

@@ -79,7 +79,7 @@ def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:
     """A copy of a pydantic model would skip its validators. They take the fields with a serializer as that has written
     them, and would otherwise convert them a second time."""
     written = model.model_dump(include=serialized, by_alias=False, round_trip=True) if serialized else {}
-    return type(model).model_validate(dict(model) | written | changes, by_alias=False, by_name=True)
+    return type(model).model_validate(dict(iter(model)) | written | changes, by_alias=False, by_name=True)
 
 
 def _assigned_copy(record: Any, /, **changes: Any) -> Any:

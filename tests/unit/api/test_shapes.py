@@ -99,6 +99,18 @@ def test_a_value_that_fits_its_shape_comes_back(style):
 
 
 @pytest.mark.parametrize("style", ["dataclass", "model"])
+@pytest.mark.parametrize("minutes", [0, 1, 330, -1439])
+@pytest.mark.parametrize("time", [datetime.min, datetime(2026, 1, 1), datetime.max])
+def test_a_record_that_was_read_needs_no_check_to_be_written_again(style, minutes, time):
+    kind = CLASSES[style]([("at", datetime | None)])
+    (encode, decode), (checked_encode, _) = record_codec(kind), record_codec(kind, exact=True)
+    record = decode(encode(kind(at=time.replace(tzinfo=timezone(timedelta(minutes=minutes))))))
+    assert shape_of(kind).fits(record)
+    assert encode(record) == checked_encode(record)
+    assert repr(decode(encode(record))) == repr(record)
+
+
+@pytest.mark.parametrize("style", ["dataclass", "model"])
 def test_no_optional_value_is_taken_for_none(style):
     for scalar, values in SCALARS.items():
         kind = CLASSES[style]([("a", scalar | None)])
