@@ -42,6 +42,6 @@ cdef inline bint parse_short_number(Span span, double* number) noexcept nogil:
         else:
             return False
     number[0] = <double>total / <double>scale
-    if is_negative:
+    if is_negative and (total or point):    # -0 is the integer 0
         number[0] = -number[0]
     return True
