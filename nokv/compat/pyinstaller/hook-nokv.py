@@ -9,7 +9,8 @@ _COMPILED = Path(nokv.__path__[0], "_ext").glob("*/*.so")
 hiddenimports = [
     *sorted({f"nokv._ext.{path.parent.name}.{path.name.partition('.')[0]}" for path in _COMPILED}),
     *("nokv.api", "nokv.api.arguments", "nokv.api.numeric", "nokv.api.ttl", "nokv.api.types", "nokv.errors"),
-    *("nokv.api.derived", "nokv.api.losses", "collections.abc", "contextvars"),
+    *("nokv.api.derived", "nokv.api.hidden", "nokv.api.losses", "nokv.api.schema.keepers", "nokv.api.schema.unknown"),
+    *("collections.abc", "contextvars", "decimal", "json", "numbers"),
     *("nokv.cluster.raft.errors", "nokv.cluster.raft.storage", "nokv.cluster.raft.types"),
     *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib"),
     *("itertools", "logging", "mmap", "os", "re", "struct", "sys", "threading", "time", "types", "weakref", "zlib"),

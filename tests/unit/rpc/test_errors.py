@@ -61,6 +61,7 @@ SAID = [
     (Conflict, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 9),
     (Corruption, ("corruption", "DATA_LOSS"), ("corruption", "DATA_LOSS"), 12),
     (DeadlineExceeded, ("deadline", "DEADLINE_EXCEEDED"), ("deadline-exceeded", "DEADLINE_EXCEEDED"), 7),
+    (errors.Duplicate, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 9),
     (EpochNotMatch, ("epoch-not-match", "FAILED_PRECONDITION"), ("epoch-not-match", "FAILED_PRECONDITION"), 2),
     (Forked, ("usage", "INVALID_ARGUMENT"), ("invalid", "INVALID_ARGUMENT"), 11),
     (Indeterminate, ("indeterminate", "UNAVAILABLE"), ("indeterminate", "DEADLINE_EXCEEDED"), 8),

@@ -182,8 +182,8 @@ def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts
     emptied, checked = threading.Event(), threading.Event()
     empty_family, make_room = nokv.DB._empty_family, type(db)._make_room
 
-    def empty_and_pause(*arguments):
-        empty_family(*arguments)
+    def empty_and_pause(*arguments, **options):
+        empty_family(*arguments, **options)
         emptied.set()
         assert checked.wait(60)
 
