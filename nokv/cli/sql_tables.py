@@ -10,7 +10,7 @@ table is therefore a view with a LIMIT, below which no optimizer may move a filt
 import re
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
@@ -78,11 +78,23 @@ def answer(
 
 
 def _interruptibly[T](pool: ThreadPoolExecutor, connection: Any, work: Callable[[], T]) -> T:
-    """Do the work on another thread, because DuckDB does not notice Ctrl-C in every phase of a query."""
-    future = pool.submit(work)
+    """Do the work on another thread, because DuckDB does not notice Ctrl-C in every phase of a query.
+
+    Ctrl-C may also end `submit` after the work has begun, so the future that `submit` would return is of no use."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(work())
+            except BaseException as error:  # The waiting thread raises it.
+                future.set_exception(error)
+
     try:
+        pool.submit(run)
         return future.result()
     finally:
+        future.cancel()
         while not future.done():  # An interrupt is lost if the query has not begun yet.
             connection.interrupt()
             wait([future], INTERRUPT_EVERY_S)

@@ -17,6 +17,8 @@ pytest.importorskip("duckdb")
 from nokv.api.schema import columns
 from nokv.cli import sql_tables
 
+ENDLESS = "select count(*) from issues, range(1000000000000) where hash(range + id) = 1"
+
 
 @pytest.fixture
 def place(request, memory_path):
@@ -113,8 +115,29 @@ def test_ctrl_c_ends_a_query(place, monkeypatch):
         return batches(self, pages)
 
     monkeypatch.setattr(columns.Columns, "batches", interrupting)
-    endless = "select count(*) from issues, range(1000000000000) where hash(range + id) = 1"
-    assert run(["sql", endless, "--db", place.address]) == 130
+    assert run(["sql", ENDLESS, "--db", place.address]) == 130
+
+
+def test_ctrl_c_ends_a_query_that_has_begun_before_its_thread_is_known(place, monkeypatch):
+    batches, start, has_begun, workers = columns.Columns.batches, threading.Thread.start, threading.Event(), []
+
+    def noting(self, pages):
+        has_begun.set()
+        return batches(self, pages)
+
+    def interrupted_start(thread):
+        start(thread)
+        if thread.name.startswith("nokv-sql"):
+            workers.append(thread)
+            assert has_begun.wait(60)
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(columns.Columns, "batches", noting)
+    monkeypatch.setattr(threading.Thread, "start", interrupted_start)
+    assert run(["sql", ENDLESS, "--db", place.address]) == 130
+    (worker,) = workers
+    worker.join(60)
+    assert not worker.is_alive()
 
 
 def test_no_extension_is_fetched(ask):
