@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any
 
 from nokv._ext.base.batch import WriteBatch
-from nokv._ext.base.scopes import Outside, Scope
+from nokv._ext.base.scopes import Outside, Scope, check_write
 from nokv._ext.db.inline import DEFERRED
 from nokv._ext.shared.db import SharedCore
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, PendingSnapshot, Reads, Writes
@@ -159,6 +159,7 @@ class AsyncDB(Reads, Writes):
         self._target._check_can_declare()
 
     async def _hidden_family(self) -> AsyncFamily:
+        check_write(self._target)
         return AsyncFamily(self._host, self._target, await self._host.read(None, self._target._hidden_family))
 
     async def _announce(self, family: AsyncFamily, *, outlasts_readers: bool) -> None:

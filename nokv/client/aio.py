@@ -660,6 +660,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
             raise NotSupported(f"declare() is not supported on {self.mode}, which has no families", hint="use typed()")
 
     async def _hidden_family(self) -> AsyncClusterFamily:
+        check_write(self.backend)
         await self.backend.check_can_fence(self.backend.deadlines.deadline(None))
         return await self.family(RECORDS_FAMILY, create=True)
 

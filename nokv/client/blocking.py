@@ -494,6 +494,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         self._inner._check_can_declare()
 
     def _hidden_family(self) -> ClusterFamily:
+        check_write(self._inner.backend)
         return ClusterFamily._of_client(self, self._live().run(self._inner._hidden_family()))
 
     def family(self, name: str, *, create: bool = False, timeout_s: Timeout = None) -> ClusterFamily:

@@ -678,6 +678,8 @@ class DB(Core, DirectoryMapping):
             raise NotSupported(f"{self.path} is {self.mode}: its families belong to the cluster")
 
     def _hidden_family(self) -> Family:
+        """Return the family of the declarations, in order to change one. A refusal of that must leave no family."""
+        check_write(self)
         return self.family(RECORDS_FAMILY, create=True)
 
     def _catch_up_alone(self) -> bool:

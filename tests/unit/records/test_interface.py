@@ -83,6 +83,21 @@ async def test_a_transaction_sees_its_writes_and_may_swap_unique_values(db):
         assert await keys_of(issues.index("title").within(before)) == [1, 2, 3]
 
 
+async def test_a_declare_that_is_refused_inside_a_transaction_leaves_nothing(db, stores):
+    families = dict(await resolved(db.families()))
+    async with entered(db.transaction()):
+        with pytest.raises(nokv.UsageError, match="inside the block"):
+            await declare_issues(db)
+    assert dict(await resolved(db.families())) == families
+    if stores.kind != "cluster":  # Other tests have used the same cluster.
+        with pytest.raises(nokv.NotFound):
+            await resolved(db.family("nokv:records"))
+
+    await declare_issues(db)
+    async with entered(db.transaction()):
+        await declare_issues(db)  # It has nothing to write.
+
+
 async def test_one_commit_writes_to_declared_families_and_to_others(db):
     issues, log = await declare_issues(db), await resolved(db.family("log", create=True))
     for number, begin in enumerate((db.transaction, db.write_batch), start=1):
