@@ -264,7 +264,9 @@ class AsyncTransactionMethods:
         # If another task has deleted the first key during the scan, the next one is tried.
         while first := await self.scan(limit=1, family=family).fetch(1):
             ((key, value),) = first
-            if (value := self._latest(key, value, family)) is not None:
+            if self._latest(key, value, family) != value:  # Only a get adds the stored fields to a pending value.
+                value = self._latest(key, await self.get(key, family=family), family)
+            if value is not None:
                 return key, value
         raise NotFound("there is no key left")
 

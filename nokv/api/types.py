@@ -1,6 +1,6 @@
 """Type aliases that all stores share. Pure."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta as timedelta
 from typing import TYPE_CHECKING, Literal
 
@@ -38,6 +38,9 @@ Timeout = float | timedelta | None
 
 # The keys with first <= key < last. None as `last` means that there is no upper bound.
 Range = tuple[bytes, bytes | None]
+
+# Takes a key, its pending value and its stored one, and returns the value that the commit will store.
+Completer = Callable[[bytes, bytes, bytes | None], bytes]
 
 # None selects the strongest level that the store has.
 Isolation = Literal["serializable", "snapshot"] | None

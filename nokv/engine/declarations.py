@@ -132,7 +132,7 @@ def scan_transaction(txn: Any, family: Family, query: IndexQuery) -> WrappedScan
     """Begin the scan of an index in a transaction. The commit checks the entries and the records that were read."""
     pending = txn._use(family)
     _, plan = _plan_in(txn._snapshot, family.name, query)
-    own = OwnEntries(pending, query) if pending.values or pending.erased else None
+    own = OwnEntries(pending, query, txn._completer(family)) if pending.values or pending.erased else None
     pages = _pages(txn, family, IndexRange(plan, query), own)
     return WrappedScan(chain.from_iterable(pages), pages)
 
@@ -141,6 +141,7 @@ def _pages(txn: Any, family: Family, wanted: IndexRange, own: OwnEntries | None)
     if wanted.low >= wanted.high:
         return
     stored = keeping.stored_entries(txn, wanted)
+    complete = None if own is None else own.complete
     size, is_last = 0, False
     while not is_last and wanted.left:
         size = page_size(wanted, size)
@@ -149,6 +150,5 @@ def _pages(txn: Any, family: Family, wanted: IndexRange, own: OwnEntries | None)
         entries, records = (
             (wanted.limited(entries), None) if own is None else own.merged(wanted, entries, is_last=is_last)
         )
-        yield page_rows(
-            wanted, entries, records, keeping.stored_values(txn, family, missing_keys(wanted, entries, records))
-        )
+        values = keeping.stored_values(txn, family, missing_keys(wanted, entries, records, complete))
+        yield page_rows(wanted, entries, records, complete, values)

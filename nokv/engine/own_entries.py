@@ -9,6 +9,7 @@ from typing import Any
 
 from nokv._ext.base.pending import PendingWrites
 from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange
+from nokv.api.types import Completer
 
 PAGE_ROWS_FIRST = 64
 PAGE_ROWS_MAX = 1024
@@ -39,7 +40,8 @@ class _Preview:
 class OwnEntries:
     """The writes of a transaction to one family, as they are when a scan of one of its indexes begins."""
 
-    def __init__(self, pending: PendingWrites[Any], query: IndexQuery) -> None:
+    def __init__(self, pending: PendingWrites[Any], query: IndexQuery, complete: Completer | None) -> None:
+        self.complete = complete
         preview = pending.previews.get(query.plan)
         if preview is None:
             preview = pending.previews[query.plan] = _Preview(query.plan)
@@ -76,23 +78,36 @@ class OwnEntries:
         return row
 
 
-def missing_keys(wanted: IndexRange, entries: list[bytes], own: list[bytes | None] | None) -> list[bytes]:
+def missing_keys(
+    wanted: IndexRange, entries: list[bytes], own: list[bytes | None] | None, complete: Completer | None
+) -> list[bytes]:
     """Return the keys of the stored records that a page needs."""
     if not wanted.needs_records:
         return []
     keys = wanted.keys(entries)
-    return keys if own is None else [key for key, record in zip(keys, own, strict=True) if record is None]
+    if own is None or complete is not None:
+        return keys
+    return [key for key, record in zip(keys, own, strict=True) if record is None]
 
 
 def page_rows(
-    wanted: IndexRange, entries: list[bytes], own: list[bytes | None] | None, stored: list[bytes | None]
+    wanted: IndexRange,
+    entries: list[bytes],
+    own: list[bytes | None] | None,
+    complete: Completer | None,
+    stored: list[bytes | None],
 ) -> list[Any]:
     """Return the rows of a page, given the records of `missing_keys`."""
     if not wanted.needs_records:
         return wanted.rows(entries, None, None)
-    found = iter(stored)
-    records = stored if own is None else [next(found) if record is None else record for record in own]
-    return wanted.rows(entries, wanted.keys(entries), records)
+    keys, records = wanted.keys(entries), stored
+    if own is not None and complete is not None:
+        rows = zip(keys, own, stored, strict=True)
+        records = [old if record is None else complete(key, record, old) for key, record, old in rows]
+    elif own is not None:
+        found = iter(stored)
+        records = [next(found) if record is None else record for record in own]
+    return wanted.rows(entries, keys, records)
 
 
 def page_size(wanted: IndexRange, previous: int) -> int:

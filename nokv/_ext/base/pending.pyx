@@ -18,6 +18,8 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.cursor cimport compare_bytes
 
+from functools import partial
+
 cdef object absent = object()
 ABSENT = absent                     # returned instead of a value if the transaction has not written the key
 
@@ -81,6 +83,17 @@ cdef class PendingWrites:
                     value = keep_unknown(known, value, earlier)
         return value
 
+    def completer(self, keeper):
+        """Return the function `complete(key, value, stored)`, or None if the commit will store the values as they are.
+
+        It adds the stored fields that the commit will keep. A read of a pending value must show them, because a newer class
+        would otherwise write its defaults over them. `keeper` is None unless the family is declared."""
+        cdef list lacking = None
+        for known in self.classes or ():
+            if known.is_behind if keeper is None else not keeper.is_covered_by(known):
+                lacking = [*(lacking or ()), known]
+        return None if lacking is None else partial(completed, self, lacking)
+
     def journal(self):
         """Return the keys that have been written, in order. The list grows with each write from now on."""
         if self.written is None:
@@ -130,6 +143,15 @@ cdef class PendingWrites:
         return 0
 
 
+def completed(PendingWrites pending not None, list lacking not None, bytes key not None, bytes value not None, bytes stored):
+    from nokv.api.schema.unknown import keep_unknown
+
+    if stored is not None and (pending.reborn is None or key not in pending.reborn):
+        for known in lacking:
+            value = keep_unknown(known, value, stored)
+    return value
+
+
 @cython.final
 cdef class Walk:
     """The pending writes of a range, as they were when a scan began. It yields the (key, value) of each put."""
@@ -169,6 +191,10 @@ cdef class Walk:
     def has_replaced(self, bytes key not None):
         """Like `has_written`, for Python."""
         return self.has_written(key)
+
+    def has_put(self, bytes key not None):
+        """Return True if the transaction's latest write to this key is a put, also if that came after the walk began."""
+        return self.owner.values.get(key) is not None
 
     def hidden_before(self, bytes end):
         """Like `hidden_around`, for a range that has the keys just below `end`. None as `end` means no bound."""

@@ -231,14 +231,23 @@ cdef class TransactionCore:
     @cython.final
     cdef object read(self, UsedFamily used, bytes key, default):
         cdef Snapshot snapshot = self._snapshot
+        complete = None
         if used.has_writes():
             value = used.get(key)
-            if value is not ABSENT:
-                return default if value is None else value
+            if value is None:
+                return default
+            if value is not ABSENT and (complete := completer(self._db, used)) is None:
+                return value
         cdef int number = self.id_to_read(used)
         self._keys.add(stored_key(used.number, key))
         snapshot.check()
+        if complete is not None:
+            return complete(key, value, snapshot.core.read(number, key, snapshot.sequence, None, snapshot.now_ms))
         return snapshot.core.read(number, key, snapshot.sequence, default, snapshot.now_ms)
+
+    def _completer(self, family):
+        """See `PendingWrites.completer`."""
+        return completer(self._db, self.use(family))
 
     def _expires_at_ms(self, bytes key not None, family):
         """Return the time at which a key expires, or None. The caller has found a value under it."""
@@ -287,7 +296,7 @@ cdef class TransactionCore:
         if own is None:
             rows = new_scan(snapshot.core, number, snapshot.sequence, snapshot.now_ms, first, last, None, reverse, limit, True, values)
         else:
-            rows = overlaid(snapshot, number, own, values)
+            rows = overlaid(snapshot, number, own, values, completer(self._db, used))
         for row in rows:
             key = (<tuple>row)[0] if values else row
             if reverse:
@@ -625,8 +634,10 @@ def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms,
     return run(db, partial(TransactionCore.increment, ttl_ms=ttl_ms, family=family), (name, by), None, sync)
 
 
-def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint values):
-    """Yield the pairs, or only the keys, of the range of `own`: its puts, merged with the stored rows that it does not hide."""
+def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint values, complete):
+    """Yield the pairs, or only the keys, of the range of `own`: its puts, merged with the stored rows that it does not hide.
+
+    The function `complete`, if there is one, gets each put with the stored value that it replaces."""
     cdef bytes first = own.first, last = own.last, key
     cdef bytes shown = None             # the last stored key that was yielded
     cdef bint reverse = own.reverse
@@ -638,14 +649,20 @@ def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint
         for row in new_scan(snapshot.core, number, snapshot.sequence, snapshot.now_ms, first, last, None, reverse, None, True, values):
             key = (<tuple>row)[0] if values else row
             while put is not None and (put.key >= key if reverse else put.key <= key):
-                yield (put.key, put.value) if values else put.key
+                if complete is not None and values and put.key == key:
+                    yield key, complete(key, put.value, (<tuple>row)[1])
+                else:
+                    yield (put.key, put.value) if values else put.key
                 put = own.advance(puts_only=True)
             hidden = own.hidden_around(key)
             if hidden is None and not own.has_written(key):
                 shown, passed = key, 0
                 yield row
                 continue
-            passed += 1
+            if complete is not None and own.has_put(key):
+                shown, passed = key, 0      # later scans need this stored row too
+            else:
+                passed += 1
             if passed >= HIDDEN_ROWS_MIN:
                 passed = 0
                 if reverse:
@@ -665,6 +682,12 @@ def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint
     while put is not None:
         yield (put.key, put.value) if values else put.key
         put = own.advance(puts_only=True)
+
+
+cdef inline object completer(WritableStore db, UsedFamily used):
+    if used.classes is None:
+        return None
+    return used.completer(db._keepers[used.number] if is_declared(db, used.number) else None)
 
 
 cdef inline int write(UsedFamily used, bytes key, bytes value, expires_at_ms) except -1:

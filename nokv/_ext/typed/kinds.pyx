@@ -302,13 +302,14 @@ cdef class Variants:
 
     cdef int prepare(self) except -1:
         cdef Kind kind
-        cdef list groups = [self], kinds = [], tagged = []
-        for group in groups:
-            for kind in (<Variants?>group).added:
-                if kind.sort != ANY_JSON:
-                    kinds.append(kind)
-                elif kind.type.traits.variants not in groups:
-                    groups.append(kind.type.traits.variants)
+        cdef list groups = [self], waiting = self.added[::-1], kinds = [], tagged = []
+        while waiting:                  # This keeps the order of a union's members.
+            kind = waiting.pop()
+            if kind.sort != ANY_JSON:
+                kinds.append(kind)
+            elif (group := kind.type.traits.variants) not in groups:
+                groups.append(group)
+                waiting += (<Variants?>group).added[::-1]
         for kind in kinds:
             if kind.sort == RECORD and kind.fields and len(tags := kind.type.fields[0].type.members) == 1:
                 tagged.append((b"{%b%b," % (kind.names[0], json.dumps(tags[0], ensure_ascii=False).encode()), kind))
@@ -316,9 +317,11 @@ cdef class Variants:
         return 0
 
     cdef Kind choice(self, const char* p, const char* end):
-        """Return the variant of the value at `p`, or None. An object is taken for a dict if it can be one, so that no removed key
-        comes back as a field. Otherwise it is the record that knows most of its fields."""
-        cdef Kind kind, best = None
+        """Return the variant of the value at `p`, or None. An object is the record that knows most of its fields.
+
+        If it can be a dict as well, the earlier member of the union counts, as it does for pydantic. In doubt it is a dict, so that
+        no removed key comes back as a field."""
+        cdef Kind kind, best = None, mapping = None
         cdef Span beginning
         cdef Py_ssize_t count, most = -1
         if p == end or (p[0] != c"[" and p[0] != c"{"):
@@ -332,12 +335,15 @@ cdef class Variants:
         for kind in self.kinds:
             if (kind.sort == ARRAY) != (p[0] == c"["):
                 continue
-            if kind.sort != RECORD or len(self.kinds) == 1:
+            if kind.sort == ARRAY or len(self.kinds) == 1:
                 return kind
-            count = count_known(kind, p, end)
-            if count > most:
+            if kind.sort == MAPPING:
+                if most <= 0 and can_hold(kind, p, end):
+                    return kind
+                mapping = mapping or kind
+            elif (count := count_known(kind, p, end)) > most:
                 best, most = kind, count
-        return best
+        return best if mapping is None or (most > 0 and can_hold(best, p, end)) else mapping
 
     cdef const char* known_to(self, const char* p, const char* end) except? NULL:
         """See `Kind.known_to`."""
@@ -352,6 +358,26 @@ cdef class Variants:
             return kind.known_to(p, end)
         finally:
             Py_LeaveRecursiveCall()
+
+
+cdef bint can_hold(Kind kind, const char* p, const char* end) except -1:
+    """Return False if a value in the object at `p` does not fit a dict or a record. Unknown fields do not count, at any depth."""
+    cdef Members members
+    cdef Kind inner = kind.items
+    cdef Span span
+    cdef Py_ssize_t number = -1
+    open_members(&members, p, end, c"{")
+    while (number := kind.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+        span = take_member(&members)
+        if kind.sort == RECORD:
+            inner = None if number == UNKNOWN_FIELD else kind.fields[number]
+        if inner is None or (inner.has_records and (span.start[0] == c"{" or span.start[0] == c"[")):
+            continue
+        try:
+            inner.checked(span.start, span.start + span.size)
+        except Misfit:
+            return False
+    return True
 
 
 cdef Py_ssize_t count_known(Kind record, const char* p, const char* end) except -2:

@@ -191,14 +191,15 @@ class _Walk:
 
         assert self._entries is not None
         entries, own_records = self._entries
-        keys = read.space.wrap_keys(missing_keys(wanted, entries, own_records))
+        complete = None if self._own is None else self._own.complete
+        keys = read.space.wrap_keys(missing_keys(wanted, entries, own_records, complete))
         if missing := [key for key in keys if key not in records]:
             records |= await self._values(missing, hold, deadline)
         values = [records[key] for key in keys]
         if read.reads is not None:
             read.reads.values.update(zip(keys, values, strict=True))
         self._entries = None
-        return page_rows(wanted, entries, own_records, values)
+        return page_rows(wanted, entries, own_records, complete, values)
 
     async def _values(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, bytes | None]:
         values = await self._backend.read_keys(keys, hold.timestamp, deadline, self._read.follower)

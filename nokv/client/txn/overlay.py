@@ -11,7 +11,7 @@ from typing import Any
 
 from nokv._ext.base.pending import Walk
 from nokv.api.arguments import is_empty
-from nokv.api.types import Range
+from nokv.api.types import Completer, Range
 from nokv.client.backend import Backend, Pair
 from nokv.client.txn.pages import PAUSE, Pages, Query
 from nokv.client.txn.readpoint import ReadPoint
@@ -25,12 +25,13 @@ JUMP_ROWS_MIN = 32
 class OverlaidPages:
     """Stands for the `Pages` of a query. After each jump it uses new ones, for the rest of the range."""
 
-    def __init__(self, backend: Backend, query: Query, point: ReadPoint, own: Walk) -> None:
+    def __init__(self, backend: Backend, query: Query, point: ReadPoint, own: Walk, complete: Completer | None) -> None:
         self.deadlines = backend.deadlines
         self._backend = backend
         self._query = query
         self._point = point
         self._own = own
+        self._complete = complete
         self._reverse = query.options.reverse
         self._pages: Pages | None = None
         self._run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None] | None = None
@@ -51,22 +52,22 @@ class OverlaidPages:
     def pairs(self) -> Iterator[Pair]:
         """Yield the transaction's puts and the stored pairs that it has left alone, in order. Pass each PAUSE on."""
         own, reverse = self._own, self._reverse
+        complete = self._complete if self._query.options.values else None
         put = next(own, None)
-        for pair in self._stored():
+        for pair, is_replaced in self._stored():
             if pair is not PAUSE:
                 key, value = pair
                 while put is not None and (put[0] >= key if reverse else put[0] <= key):
-                    yield put
+                    yield (key, complete(key, put[1], value)) if complete is not None and put[0] == key else put
                     put = next(own, None)
-                if value is None:
-                    continue
-            yield pair
+            if not is_replaced:
+                yield pair
         if put is not None:
             yield put
             yield from own
 
-    def _stored(self) -> Iterator[Any]:
-        """Yield the stored pairs that are not jumped over. A value is None if the transaction has replaced it."""
+    def _stored(self) -> Iterator[tuple[Any, bool]]:
+        """Yield the stored pairs that are not jumped over, each with whether the transaction has replaced it."""
         own, reverse = self._own, self._reverse
         first, last = self._query.keys
         shown: bytes | None = None  # the last stored key that the transaction has left alone
@@ -85,17 +86,19 @@ class OverlaidPages:
             hidden_rows = 0
             for pair in self._pages.pairs():
                 if pair is PAUSE:
-                    yield pair
+                    yield pair, False
                     continue
                 key, _ = pair
                 hidden = own.hidden_around(key)
                 if hidden is None and not own.has_replaced(key):
                     shown, passed, hidden_rows = key, 0, 0
-                    yield pair
+                    yield pair, False
                     continue
-                yield key, None
+                yield pair, True
                 passed += 1
-                if passed % HIDDEN_ROWS_MIN == 0 and reverse:
+                if self._complete is not None and own.has_put(key):  # Later scans need this stored row too.
+                    shown, passed = key, 0
+                elif passed % HIDDEN_ROWS_MIN == 0 and reverse:
                     own.hide(key, last if shown is None else shown)
                 elif passed % HIDDEN_ROWS_MIN == 0:
                     own.hide(first if shown is None else shown + b"\0", key + b"\0")

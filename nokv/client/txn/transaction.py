@@ -36,7 +36,7 @@ from nokv.api.arguments import (
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
-from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl
+from nokv.api.types import Buffer, BytesLike, Completer, FamilyLike, Isolation, Pairs, Timeout, Ttl
 from nokv.client.arguments import SMALL_KEYS_MAX, check_step_sizes, is_small
 from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Restarts, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
@@ -201,9 +201,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         # 1. The transaction's own writes answer first.
         missing = wanted = list(map(as_bytes, keys))
         by_key: dict[bytes, bytes | None] = {}
+        complete = None
         if (pending := self._writes.get(space.name)) is not None:
             by_key = {key: pending.get(key) for key in wanted}
-            missing = [key for key, value in by_key.items() if value is ABSENT]
+            complete = self._completer(space.name)
+            missing = [key for key, value in by_key.items() if value is ABSENT or (complete and value is not None)]
 
         # 2. Read the other keys from the stores, and record what was read for the commit.
         if missing:
@@ -227,8 +229,19 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 await self._confirm(space)
             if pending is None:
                 return values
+            if complete is not None:
+                values = [_completed(pending, complete, *row) for row in zip(missing, values, strict=True)]
             by_key.update(zip(missing, values, strict=True))
         return [by_key[key] for key in wanted]
+
+    def _completer(self, name: str) -> Completer | None:
+        """See `PendingWrites.completer`."""
+        pending, space, declarations = self._writes[name], self._spaces[name], self.backend.declarations
+        if pending.classes is None:
+            return None
+        if declarations is None or not isinstance(space, Keyspace):
+            return pending.completer(None)
+        return pending.completer(declarations.known.keepers.get(space.id))
 
     async def _confirm(self, space: Keyspace) -> None:
         """Raise SchemaMismatch if a family has been upgraded beyond the version that its handle has declared."""
@@ -316,7 +329,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         lookup = partial(self.keyspace, space)
         confirm = partial(self._confirm, cast(Keyspace, space)) if name in self._versions else None
         query = Query(space, wanted, options, self._timeout_s, sizing_for(limit), self._reads, lookup, confirm)
-        pages = Pages(self.backend, query, point) if own is None else OverlaidPages(self.backend, query, point, own)
+        pages: Pages | OverlaidPages
+        if own is None:
+            pages = Pages(self.backend, query, point)
+        else:
+            pages = OverlaidPages(self.backend, query, point, own, self._completer(name))
         pairs = iter(()) if limit == 0 or is_empty(*wanted) else self._walk(pages.pairs(), limit)
         return AsyncClusterScan(pages, selected(pairs, keys=keys, values=values))
 
@@ -359,7 +376,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         pending = self._writes.get(name)
         own = None
         if pending is not None and (pending.values or pending.erased):
-            own = [OwnEntries(pending, query), OwnEntries(pending, query)].pop
+            own = [OwnEntries(pending, query, self._completer(name)) for _ in range(2)].pop
         self._has_read = True
         space, version = cast(Keyspace, self._spaces[name]), self._versions.get(name, 0)
         pages = IndexPages(
@@ -837,3 +854,13 @@ def _raw_writes(
     if has_prefixes:
         check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared
+
+
+def _completed(pending: PendingWrites[Expiry], complete: Completer, key: bytes, stored: bytes | None) -> bytes | None:
+    """Return the value that a transaction sees. A pending one is completed in place, where `_latest` finds it."""
+    value = pending.get(key)
+    if value is ABSENT:
+        return stored
+    if value is not None and (whole := complete(key, value, stored)) != value:
+        pending.write(key, whole, pending.expiries.get(key))
+    return pending.get(key)

@@ -10,6 +10,7 @@ import pydantic
 import pytest
 
 import nokv
+from tests.unit.records.issues import entered, listed, resolved
 
 
 @dataclass
@@ -97,6 +98,19 @@ class NewChecked(OldChecked):
     note: str = pydantic.Field("", alias="Note")
 
 
+class OldTag(pydantic.BaseModel):
+    name: str
+
+
+class NewTag(OldTag):
+    weight: int = 0
+
+
+def beside_a_dict(union_with):
+    old, new = [pydantic.create_model("Owner", pet=union_with(tag)) for tag in (OldTag, NewTag)]
+    return old, new, new(pet=NewTag(name="a", weight=3))
+
+
 ITEM = NewItem("a", note="kept")
 CASES = {
     "generic": (Box[OldItem], Box[NewItem], Box(ITEM)),
@@ -107,6 +121,8 @@ CASES = {
     "union": (list[OldItem | str], list[NewItem | str], ["text", ITEM]),
     "tagged union": (OldCreated | Updated, NewCreated | Updated, NewCreated(1, "kept")),
     "union of models": (Home[Dog | OldCat], Home[Dog | NewCat], Home[Dog | NewCat](pet=NewCat(lives=3))),
+    "record or any dict": beside_a_dict(lambda tag: tag | dict),
+    "dict of other items or record": beside_a_dict(lambda tag: dict[str, int] | tag),
     "recursion": (OldTree, NewTree, NewTree([NewTree([NewTree(note="kept")], "too")])),
     "root model": (
         pydantic.RootModel[list[OldCat]],
@@ -142,14 +158,58 @@ def test_another_member_of_a_union_takes_no_field_of_the_former(view_of):
     assert new[1] == Updated(1)
 
 
-def test_a_key_that_was_removed_from_a_dict_is_not_taken_for_a_field(view_of):
-    kind = Home[dict[str, int] | OldCat]
-    homes = view_of(kind)
-    homes[1] = kind(pet={"a": 1, "b": 2})
+@pytest.mark.parametrize(
+    ("union", "kept"),
+    [
+        (dict[str, int] | OldCat, {"a": 1}),
+        (dict | OldTag, {"name": "a"}),
+        (OldTag | dict, {"name": 1}),
+        (OldTag | dict, {"a": 1}),
+    ],
+)
+def test_a_key_that_was_removed_from_a_dict_is_not_taken_for_a_field(view_of, union, kept):
+    class Owner(pydantic.BaseModel):  # `Home` would take a union for the same one in another order.
+        pet: union
+
+    homes = view_of(Owner)
+    homes[1] = Owner(pet=kept | {"b": 2})
     home = homes[1]
     del home.pet["b"]
     homes[1] = home
-    assert homes[1].pet == {"a": 1}
+    assert homes[1].pet == kept
+
+
+@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "typed"])
+async def test_a_newer_class_reads_the_stored_fields_after_an_older_one_has_written_in_its_transaction(db, is_declared):
+    if is_declared:
+        indexes = {"count": "count"}
+        old, new = [await resolved(db.declare("items", key=int, value=c, indexes=indexes)) for c in (OldItem, NewItem)]
+    else:
+        family = await resolved(db.family("items", create=True))
+        old, new = [family.typed(key=int, value=each) for each in (OldItem, NewItem)]
+    keys = range(40)
+    await resolved(new.put_many({key: NewItem("a", note="kept") for key in keys}))
+    assert await resolved(old.get(0)) == OldItem("a")
+    expected = {key: NewItem("b", note="kept") for key in keys} | {0: NewItem("b"), 40: NewItem("b")}
+
+    async with entered(db.transaction()) as txn:
+        older, newer = old.within(txn), new.within(txn)
+        older.delete(0)  # The put below makes a new record.
+        older.put_many({key: OldItem("b") for key in expected})
+        assert await listed(newer.scan(values=False)) == list(expected)
+        for reverse in (False, True):
+            assert dict(await listed(newer.scan(reverse=reverse))) == expected
+        if is_declared:
+            assert dict(await listed(newer.index("count").scan())) == expected
+        assert await resolved(newer.get_many([0, 5, 40])) == [expected[0], expected[5], expected[40]]
+        expected[2] = await resolved(newer.patch(2, count=2))
+        newer.put(3, await resolved(newer.get(3)))
+        expected[4] = await resolved(newer.patch(4, note=""))
+        newer.delete(0)
+        assert await resolved(newer.popitem()) == (1, expected[1])
+        del expected[0], expected[1]
+    assert (expected[2], expected[4]) == (NewItem("b", 2, "kept"), NewItem("b"))
+    assert dict(await listed(new.scan())) == expected
 
 
 def test_classes_that_all_contain_each_other_are_described_at_once(view_of):
