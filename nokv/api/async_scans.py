@@ -3,6 +3,8 @@
 A scan hands out its items in pages with `_next_page`, so that one compiled loop can work on the rows of any handle.
 """
 
+import sys
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator
 from typing import TYPE_CHECKING, Any, Self
 
@@ -39,19 +41,17 @@ class PagedScan[T]:
         """Return some of the next items, in a list that belongs to the caller. It is empty only at the end."""
         raise NotImplementedError
 
+    async def fetch(self, count: int) -> list[T]:
+        """Return the next `count` items, or fewer at the end of the scan."""
+        raise NotImplementedError
+
     async def _pages(self) -> AsyncIterator[list[T]]:
         while page := await self._next_page():
             yield page
 
-    async def _rest(self) -> list[T]:
-        items = await self._next_page()
-        while items and not self._has_ended() and (page := await self._next_page()):
-            items += page
-        return items
-
     def __await__(self) -> Generator[Any, None, list[T]]:
-        """Return a list of all items that have not been taken yet."""
-        return self._rest().__await__()
+        """Return a list of all items that have not been taken yet. If this is cancelled, the scan keeps them."""
+        return self.fetch(sys.maxsize).__await__()
 
 
 class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
@@ -64,6 +64,7 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         self._decode = decode
         self._check = check  # None once it has passed
         self._fetched: list[Any] = []  # those that have been taken from the scan, and not decoded yet
+        self._decoded: deque[T] | None = None  # those that an unfinished `await` has collected; they come first
 
     def __aiter__(self) -> Self:
         return self
@@ -73,6 +74,8 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         self._check = None
 
     async def __anext__(self) -> T:
+        if self._decoded:
+            return self._decoded.popleft()
         if self._check is not None:
             await self._pass_check(self._check)
         item: T
@@ -91,11 +94,23 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         """Return the next `count` items, or fewer at the end of the scan."""
         if self._check is not None:
             await self._pass_check(self._check)
-        self._fetched += await self._scan.fetch(max(count - len(self._fetched), 0))
-        return await with_notes(lambda: self._take(max(count, 0)))
+        missing = max(count - len(self._decoded or ()), 0)
+        self._fetched += await self._scan.fetch(max(missing - len(self._fetched), 0))
+        items = await with_notes(lambda: self._take(missing))
+        if decoded := self._decoded:
+            items[:0] = [decoded.popleft() for _ in range(count - missing)]
+        return items
 
-    def _has_ended(self) -> bool:
-        return not self._fetched and self._scan._has_ended()
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        return self._rest().__await__()
+
+    async def _rest(self) -> list[T]:
+        """Decode all items, one page at a time, so that other tasks run in between."""
+        while (page := await self._next_page()) and not self._scan._has_ended():
+            self._decoded = self._decoded or deque()
+            self._decoded += page
+        decoded, self._decoded = self._decoded, None
+        return [*decoded, *page] if decoded else page
 
     async def _next_page(self) -> list[T]:
         if self._check is not None:
@@ -123,7 +138,7 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
 
     async def close(self) -> None:
         """Release what the scan holds."""
-        self._check, self._fetched = None, []
+        self._check, self._fetched, self._decoded = None, [], None
         await self._scan.close()
 
     aclose = close

@@ -197,13 +197,26 @@ async def declaration(db, cancel):
     await db.drop_family(name)
 
 
+SCAN_STEPS = {  # each with the number of rows that it takes
+    "fetch": (lambda rows: rows.fetch(8), 8),
+    "__anext__": (anext, 1),
+    "__await__": (lambda rows: rows, len(PAIRS)),
+}
+
+
 async def scan_step(name, db, cancel, *, within=lambda db: db):
     """A scan goes on where it was."""
     rows = within(db).scan(FIRST, LAST + b"\0")
-    taken = 0
-    if not await cancel(rows.fetch(8) if name == "fetch" else anext(rows)):
-        taken = 8 if name == "fetch" else 1
+    step, count = SCAN_STEPS[name]
+    taken = 0 if await cancel(step(rows)) else count
     assert [pair async for pair in rows] == PAIRS[taken:]
+
+
+async def scan_awaited_again(db, cancel):
+    """The rows that a cancelled `await` has decoded come first in every later call."""
+    rows = typed(db).scan(FIRST, LAST + b"\0")
+    if await cancel(rows, waits=True):
+        assert await rows.fetch(2) + await rows == PAIRS
 
 
 async def scan_close(db, cancel):
@@ -267,13 +280,14 @@ def cases_of(more_calls):
     cases |= {f"transaction.{name}": partial(transaction_end, name) for name in ("commit", "rollback")}
     cases |= {f"store.{name}": partial(family_call, name) for name in ("clear", "popitem", "drop_family")}
     cases |= {f"iterator.{name}": partial(iterator_move, name) for name in MOVES}
-    for name in ("fetch", "__anext__"):
+    for name in SCAN_STEPS:
         cases[f"scan.{name}"] = partial(scan_step, name)
         cases[f"typed scan.{name}"] = partial(scan_step, name, within=typed)
         cases[f"scan of a transaction.{name}"] = partial(scan_step, name, within=lambda db: db.transaction())
     return cases | {
         "store.declare": declaration,
         "transaction.popitem": transaction_popitem,
+        "typed scan, awaited again": scan_awaited_again,
         "scan.close": scan_close,
         "iterator.close": partial(handle_close, lambda db: db.iterator()),
         "snapshot.close": partial(handle_close, lambda db: db.snapshot()),
