@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -110,6 +111,32 @@ def test_the_duplicates_of_an_interrupted_build_do_not_fail_another_program():
         assert await (await declare_items(db, ["group"])).index("group").count() == 2
         with pytest.raises(Duplicate):
             await db.declare("items", key="id", value=Item, indexes=unique)
+
+    play(script)
+
+
+def test_a_program_learns_of_its_duplicates_if_another_gives_its_build_up_first():
+    async def script(stage: Stage) -> None:
+        owner, other = await stage.client(), await stage.client()
+        await (await declare_items(other, [])).put_many({1: item(1, name="x"), 2: item(2, name="x")})
+        run, overtaken = owner.run, []
+
+        async def overtaken_at_the_failure(step, txn):
+            result = await step(txn)
+            if isinstance(result, tuple) and result[-1] is not None:
+                overtaken.append(True)
+                assert len(overtaken) == 1, "the program has added its index again"
+                with txn.outside():
+                    await declare_items(other, ["group"])
+            return result
+
+        async def run_overtaken(step):
+            return await run(partial(overtaken_at_the_failure, step))
+
+        owner.run = run_overtaken
+        with pytest.raises(Duplicate):
+            await declare_items(owner, ["name"])
+        assert overtaken
 
     play(script)
 

@@ -266,6 +266,7 @@ class _Work:
         self._converted: dict[Row, bytes] = {}  # the results of an attempt that has not committed
         self._has_marked = False  # the latest attempt has found or written the expiry mark, and has stopped there
         self._is_mark_announced = False
+        self._duplicates_seen: dict[int, _Failure] = {}  # by the number of the index, even if the attempt has lost
 
     @classmethod
     async def begin(
@@ -309,15 +310,15 @@ class _Work:
         return following is expected or await run(self._db, replace_it)
 
     async def settle(self) -> Declaration:
-        """Do all steps that are left, and return the declaration. Raise the error of a failed adoption or build at the
-        end."""
+        """Do all steps that are left, and return the declaration. Raise the error of a failed adoption or build once
+        its entries are gone."""
         failure: _Failure | None = None
         while True:
             found, is_settled, failed = await run(self._db, self._step)
-            failure = failure or failed
+            failure = failure or failed or self._given_up_by_another(found)
+            if failure is not None and found.announced == found.revision and not found.indexes_in(State.DROPPED):
+                raise failure.error
             if is_settled:
-                if failure is not None:
-                    raise failure.error
                 return found
             if self._has_marked:
                 await resolved(self._db._announce(self._family, outlasts_readers=False))
@@ -326,6 +327,12 @@ class _Work:
                 await self._announce(found)
             elif self._progress is not None and found.done:
                 self._progress(found.done)
+
+    def _given_up_by_another(self, declaration: Declaration) -> _Failure | None:
+        """Return the duplicates that an attempt has seen in an index which is gone. Otherwise a program that keeps
+        losing this race would add its index again and again, and end the builds of the others each time."""
+        live = {index.number for index in declaration.indexes_in(State.BUILDING, State.READY)}
+        return next((failure for number, failure in self._duplicates_seen.items() if number not in live), None)
 
     async def _announce(self, declaration: Declaration) -> None:
         await resolved(self._db._announce(self._family, outlasts_readers=bool(declaration.outdated)))
@@ -366,6 +373,8 @@ class _Work:
                     raise
                 found = given_up(stored)
                 failure = _Failure(_not_adopted(error) if type(error) is UsageError else error)
+                if isinstance(error, Duplicate) and (failed := stored.index_named(error.index or "")) is not None:
+                    self._duplicates_seen[failed.number] = failure
         else:
             return stored, True, None
         self._write(txn, found)
