@@ -20,15 +20,16 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, cast, overload
 
-from nokv._ext.base.scopes import check_write
 from nokv._ext.db import db as compiled
+from nokv._ext.db.handles import use_composed_writes
 from nokv._ext.db.transaction import increment, run
 from nokv.api.arguments import as_bytes, check_same_database, missing_key
 from nokv.api.derived import MISSING, Change, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
-from nokv.api.types import UNREAD, Pairs, Ttl
-from nokv.engine.keyversions import get_versioned, write_expecting
+from nokv.api.types import UNREAD, Ttl
+from nokv.engine import composed_writes
+from nokv.engine.keyversions import get_versioned
 from nokv.engine.mapping_views import Items, Keys, Values
 from nokv.errors import NotFound
 
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
     from nokv.api.protocols import Watcher
     from nokv.engine.encodings import Notebook
     from nokv.env.ports import Buffer
+
+use_composed_writes(composed_writes)
 
 
 class ReadMapping(Mapping[bytes, bytes]):
@@ -264,36 +267,6 @@ class DirectoryMapping(StoredMapping):
         Every write gives the key a higher version, which it has never had before."""
         db, _ = self._place()
         return get_versioned(db, self, as_bytes(key))
-
-    def _write_expecting(
-        self, key: Buffer, value: bytes | None, ttl_ms: int | None, expect: int, sync: bool | None
-    ) -> int:
-        """The compiled `put` and `delete` call this if they are given `expect`. `value` is None for a delete."""
-        db, family = self._place()
-        return write_expecting(db, family, as_bytes(key), value, ttl_ms, expect, sync)
-
-    def _put_bulk(self, pairs: Pairs, ttl_ms: int | None, atomic: bool) -> None:
-        """The compiled `put_many` calls this if it is given `bulk=True`."""
-        from nokv.engine.write.bulk import BulkWrite
-
-        db, family = self._place()
-        bulk = BulkWrite(db, family, ttl_ms, atomic=atomic)
-        try:
-            for part in bulk.slices(pairs):
-                bulk.write(part)
-        finally:
-            bulk.finish()
-
-    def _put_many_expiring(self, pairs: Pairs, ttl_ms: int | None, sync: bool | None) -> None:
-        """The compiled `put_many` calls this if it is given a time to live."""
-        db, family = self._place()
-        check_write(db)
-        txn = db.transaction(sync=sync)  # A `with` block would refuse the writes that the iterable itself makes.
-        try:
-            txn.put_many(pairs, ttl_ms=ttl_ms, family=family)
-            txn.commit()
-        finally:
-            txn.rollback()
 
 
 def _modified[T](txn: Any, key: bytes | None, change: Change[T], ttl: Ttl, ttl_ms: int | None, family: Any) -> T:

@@ -17,6 +17,8 @@ from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
+from nokv._ext.db import handles
+
 # The engine imports these names from here.
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
 from nokv._ext.read.view import SEQUENCE_MAX, View
@@ -62,7 +64,7 @@ cdef class Core(WritableStore):
         if ttl is not None:
             ttl_ms = milliseconds(ttl, ttl_ms)
         if expect is not None:
-            return self._write_expecting(key, as_bytes(value, "value"), ttl_ms, expect, sync)
+            return handles.composed.write_expecting(self, None, as_bytes(key, "key"), as_bytes(value, "value"), ttl_ms, expect, sync)
         if ttl_ms is not None:
             self.put_expiring(0, key, value, ttl_ms, sync)
             return
@@ -71,7 +73,7 @@ cdef class Core(WritableStore):
     def delete(self, key, *, expect=None, sync=None):
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         if expect is not None:
-            self._write_expecting(key, None, None, expect, sync)
+            handles.composed.write_expecting(self, None, as_bytes(key, "key"), None, None, expect, sync)
             return
         self.write_one(KIND_DELETE, 0, key, None, sync)
 
@@ -89,10 +91,10 @@ cdef class Core(WritableStore):
         `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that is
         possible. They are durable when the call returns, and a crash keeps only the first ones."""
         if bulk:
-            self._put_bulk(pairs, milliseconds(ttl, ttl_ms), atomic)
+            handles.composed.put_bulk(self, None, pairs, milliseconds(ttl, ttl_ms), atomic=atomic)
             return
         if ttl is not None or ttl_ms is not None:
-            self._put_many_expiring(pairs, milliseconds(ttl, ttl_ms), sync)
+            handles.composed.put_many_expiring(self, None, pairs, milliseconds(ttl, ttl_ms), sync)
             return
         self._put_many(0, pairs, sync)
 

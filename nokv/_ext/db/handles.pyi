@@ -1,6 +1,6 @@
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import Any, Literal, Self, overload
+from typing import Any, Literal, Protocol, Self, overload, type_check_only
 
 from nokv._ext.base.batch import FamilyRef
 from nokv._ext.read.iterator import Iterator
@@ -10,6 +10,27 @@ from nokv.api.types import BytesLike, Ttl
 from nokv.env.ports import Buffer
 
 Pairs = Iterable[tuple[Buffer, BytesLike]] | Mapping[bytes, bytes]
+
+@type_check_only
+class ComposedWrites(Protocol):
+    """The writes that `put`, `delete` and `put_many` leave to the engine. A `family` of None is the plain one."""
+
+    def write_expecting(
+        self,
+        db: Any,
+        family: Any,
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int | None,
+        expected: int,
+        sync: bool | None,
+    ) -> int: ...
+    def put_bulk(self, db: Any, family: Any, pairs: Pairs, ttl_ms: int | None, *, atomic: bool) -> None: ...
+    def put_many_expiring(self, db: Any, family: Any, pairs: Pairs, ttl_ms: int | None, sync: bool | None) -> None: ...
+
+composed: ComposedWrites | None
+
+def use_composed_writes(writes: ComposedWrites) -> None: ...
 
 class _Reads:
     @overload

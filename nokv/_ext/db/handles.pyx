@@ -35,6 +35,16 @@ cdef enum:
 cdef dict NO_NAMES = {}
 cdef object UNREAD = types.UNREAD
 
+composed = None
+
+
+def use_composed_writes(writes):
+    """Take the engine's functions for the writes that need more than one batch. handles.pyi has their protocol.
+
+    They come from the layer above, because they are built on its transactions and its flush."""
+    global composed
+    composed = writes
+
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class Snapshot:
@@ -220,7 +230,7 @@ cdef class Family(FamilyRef):
         if ttl is not None:
             ttl_ms = milliseconds(ttl, ttl_ms)
         if expect is not None:
-            return self._write_expecting(key, as_bytes(value, "value"), ttl_ms, expect, sync)
+            return composed.write_expecting(self.core, self, as_bytes(key, "key"), as_bytes(value, "value"), ttl_ms, expect, sync)
         if ttl_ms is not None:
             self.core.put_expiring(self.number, key, value, ttl_ms, sync, self)
             return
@@ -229,7 +239,7 @@ cdef class Family(FamilyRef):
     def delete(self, key, *, expect=None, sync=None):
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         if expect is not None:
-            self._write_expecting(key, None, None, expect, sync)
+            composed.write_expecting(self.core, self, as_bytes(key, "key"), None, None, expect, sync)
             return
         self.core.write_one(KIND_DELETE, self.number, key, None, sync, self)
 
@@ -247,10 +257,10 @@ cdef class Family(FamilyRef):
         `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that is
         possible. They are durable when the call returns, and a crash keeps only the first ones."""
         if bulk:
-            self._put_bulk(pairs, milliseconds(ttl, ttl_ms), atomic)
+            composed.put_bulk(self.core, self, pairs, milliseconds(ttl, ttl_ms), atomic=atomic)
             return
         if ttl is not None or ttl_ms is not None:
-            self._put_many_expiring(pairs, milliseconds(ttl, ttl_ms), sync)
+            composed.put_many_expiring(self.core, self, pairs, milliseconds(ttl, ttl_ms), sync)
             return
         self.core._put_many(self.number, pairs, sync, self)
 
