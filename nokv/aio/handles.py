@@ -45,6 +45,7 @@ class Reads(BlockingTwin):
 
     _host: Host
     _target: Any  # a DB, Family, Snapshot or SnapshotFamily
+    _can_summarize = False
 
     @cached_property
     def _home(self) -> frozenset[str] | None:

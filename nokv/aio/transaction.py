@@ -33,6 +33,7 @@ class AsyncTransaction:
     A cancelled commit may or may not have happened."""
 
     _kind = "transaction"
+    _can_summarize = False
     _block: Scope | None = None  # the scope of `async with`
 
     def __init__(self, host: Host, inner: Transaction) -> None:

@@ -123,7 +123,7 @@ class _AsyncView[K, V](View[K, V], AsyncQuestions):
     async def _ask_stores(
         self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]
     ) -> Any:
-        if not hasattr(self.raw, "_summarize"):
+        if not self.raw._can_summarize:
             return None
         wanted = await self._checked_range(start, end, prefix, options)
         return await self.raw._summarize(plan, wanted.start, wanted.end, wanted.prefix, **options)

@@ -84,7 +84,7 @@ class IndexView[K, V](_IndexView[K, V], Questions):
     """The records of a family in the order of an index. Entries and records come from one snapshot."""
 
     def _ask_stores(self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]) -> Any:
-        if not hasattr(self._raw, "_summarize_index"):
+        if not self._raw._can_summarize:
             return None
         query, timed_bounds = self._index.query(start, end, prefix, None, False, None, "entries")
         if timed_bounds is not None and (check := self._index.zone_check(self._raw, timed_bounds, options)):
@@ -192,7 +192,7 @@ class IndexView[K, V](_IndexView[K, V], Questions):
 
     def count(self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
-        if hasattr(self._raw, "_summarize_index"):
+        if self._raw._can_summarize:
             total: Summary = self.summary(start=start, end=end, prefix=prefix, **options)
             return total.count
         asked = self._index.query(start, end, prefix, None, False, None, "entries")
@@ -236,7 +236,7 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
     async def _ask_stores(
         self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]
     ) -> Any:
-        if not hasattr(self._raw, "_summarize_index"):
+        if not self._raw._can_summarize:
             return None
         query, timed_bounds = self._index.query(start, end, prefix, None, False, None, "entries")
         if timed_bounds is not None and (check := self._index.zone_check(self._raw, timed_bounds, options)):
@@ -351,7 +351,7 @@ class AsyncIndexView[K, V](_IndexView[K, V], AsyncQuestions):
         self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Unpack[ScanOptions]
     ) -> int:
         """Return the number of entries with start <= entry < end and this prefix. This reads no record."""
-        if hasattr(self._raw, "_summarize_index"):
+        if self._raw._can_summarize:
             total: Summary = await self.summary(start=start, end=end, prefix=prefix, **options)
             return total.count
         if isinstance(self._raw, BlockingTwin):

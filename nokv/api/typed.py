@@ -136,7 +136,7 @@ class Typed[K, V](View[K, V], Questions, MutableMapping[K, V]):
         return WrappedScan(iter(found), found, decode)
 
     def _ask_stores(self, plan: SummaryPlan, start: Any, end: Any, prefix: Any, options: Mapping[str, Any]) -> Any:
-        if not hasattr(self.raw, "_summarize"):
+        if not self.raw._can_summarize:
             return None
         wanted = self._checked_range(start, end, prefix, options)
         return self.raw._summarize(plan, wanted.start, wanted.end, wanted.prefix, **options)

@@ -7,7 +7,7 @@ the result. Handles are classes of higher layers. Each states its `_kind`, which
     _for_class(known)       a twin of the handle, whose puts keep the stored fields that a class lacks
     _modify(key, change)    applies a `Change` atomically (derived.py)
     _scan_index(query)      begins the scan of an index
-    _summarize(plan, ...)   only on a cluster, like `_summarize_index`: lets the stores compute a summary
+    _summarize(plan, ...)   only if `_can_summarize`, like `_summarize_index`: lets the stores compute a summary
     _notes()                the encodings that views have written to the family, or None (encodings.py)
     _part_for(family)       a snapshot's view of a family, which must have the version that the handle has declared
 

@@ -207,6 +207,7 @@ class BlockingReads(Wrapper, ReadMapping):
     """The blocking form of `AsyncReads`. It is a mapping of bytes to bytes."""
 
     _inner: AsyncReads
+    _can_summarize = True
 
     def _scan(self, start: Callable[[], AsyncClusterScan], options: dict[str, Any]) -> WrappedScan[Any]:
         """Start a scan and fetch its first page, so that it sees the state at this call."""
@@ -693,6 +694,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     """A transaction that a `with` block commits, or rolls back if the block raises. One thread uses it at a time."""
 
     _inner: AsyncClusterTransaction
+    _can_summarize = False
 
     closed: bool = _attribute("closed", "True after a commit, a rollback or a failed commit.")
 

@@ -48,6 +48,7 @@ class ReadMapping(Mapping[bytes, bytes]):
     """A mapping built on `get` and `scan`. It is true even if empty, and equal to a dict with the same items."""
 
     __slots__ = ()
+    _can_summarize = False
 
     def __getitem__(self, key: Buffer) -> bytes:
         # `dict(db)` lists the keys and then asks for each. It gets the values of that same scan (api/merging.py).

@@ -37,6 +37,7 @@ class WriteBatch:
     _handles: list[FamilyRef]
     _home: frozenset[str] | None
     _kind: str
+    _can_summarize: bool
     _as_is: bool
     @property
     def _classes(self) -> dict[int, list[Kind]]: ...

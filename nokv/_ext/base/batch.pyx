@@ -201,6 +201,7 @@ cdef class WriteBatch:
     """Collects puts and deletes, which `db.write(batch)` applies in order and atomically. A batch can be written again, or cleared."""
 
     _kind = "batch"
+    _can_summarize = False
 
     def __cinit__(self, *args, **kwargs):
         self.capacity = 256

@@ -81,6 +81,7 @@ cdef class TransactionCore:
     """The compiled base class of `Transaction`."""
 
     _kind = "transaction"
+    _can_summarize = False
 
     def __init__(self, WritableStore db not None, sync):
         self.begin(db, sync)

@@ -14,6 +14,8 @@ cdef class TransactionFamily:
     cdef readonly object whole, family
     cdef object known                   # the compiled type of the class with which a typed view writes, or None
 
+    _can_summarize = False
+
     def __cinit__(self, whole, family, known=None):
         self.whole, self.family, self.known = whole, family, known
 

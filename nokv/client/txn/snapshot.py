@@ -39,6 +39,7 @@ class AsyncReads:
     `timeout_s` of a method replaces the client's timeout. `read="follower"` lets a follower answer."""
 
     _kind = "snapshot"
+    _can_summarize = True
     _version = 0
     """The version that the handle's program has declared. Unless it is 0, each read ends with `_confirm`."""
 

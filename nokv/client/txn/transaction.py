@@ -89,6 +89,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     commit_ts: int = 0
     """The timestamp of the commit. It stays 0 if nothing was written, or if the servers have no such timestamps."""
     _kind = "transaction"
+    _can_summarize = False
     _versions: Mapping[str, int] = {}  # those that the handles of its families have declared; it is replaced as a whole
     _as_is = False  # the writes are not held to the declarations, because they carry one out
     _lasting: frozenset[Keyspace] = frozenset()  # the families whose expiries were not read, because they had none

@@ -266,3 +266,12 @@ async def test_an_int_view_does_not_misread_a_declared_family(db):
     await resolved((await resolved(db.declare("prices", key=str, value=float))).put("tea", 12345.67))
     with pytest.raises(nokv.SchemaMismatch, match="only as JSON"):
         await resolved((await resolved(db.family("prices"))).typed(key=str, value=int).get("tea"))
+
+
+async def test_every_handle_states_whether_its_stores_can_summarize(db, stores):
+    family = await resolved(db.family("other", create=True))
+    async with entered(db.snapshot()) as snapshot, entered(db.write_batch()) as batch, entered(db.transaction()) as txn:
+        for handle in (db, family, snapshot, await resolved(snapshot.family("other"))):
+            assert handle._can_summarize == (stores.kind == "cluster")
+        for handle in (batch, txn, txn.family(family)):
+            assert not handle._can_summarize
