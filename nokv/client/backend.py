@@ -31,6 +31,7 @@ from nokv.env.waiting import WaitingQueue
 from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:
+    from nokv._ext.typed.entries import Keeper
     from nokv.api.numeric import Addition
     from nokv.client.counters import Counters
     from nokv.client.routing.pacing import Pacing
@@ -121,6 +122,7 @@ class Claim(Protocol):
 class KnownDeclarations(Protocol):
     """The questions that `Declarations` (declarations.py) answers without a request."""
 
+    def keeper_of(self, space: Keyspace) -> Keeper | None: ...
     def governs(self, space: Keyspace) -> bool: ...
     def never_expires(self, space: Keyspace) -> bool: ...
     def check_known(self, space: Keyspace, version: int) -> None: ...

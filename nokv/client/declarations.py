@@ -63,6 +63,10 @@ class Declarations:
             backend.declarations = cls(backend)
         return cast(Declarations, backend.declarations)
 
+    def keeper_of(self, space: Keyspace) -> Keeper | None:
+        """Return the keeper of a family, if this client knows it to be declared."""
+        return self.known.keepers.get(space.id)
+
     def governs(self, space: Keyspace) -> bool:
         """Return True if the stores take writes to this family only from a commit that knows its declaration."""
         return space.id in self.known.keepers

@@ -242,7 +242,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             return None
         if declarations is None or not isinstance(space, Keyspace):
             return pending.completer(None)
-        return pending.completer(declarations.known.keepers.get(space.id))
+        return pending.completer(declarations.keeper_of(space))
 
     async def _confirm(self, space: Keyspace) -> None:
         """Raise SchemaMismatch if a family has been upgraded beyond the version that its handle has declared."""
