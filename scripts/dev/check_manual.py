@@ -1,7 +1,8 @@
 """Run pyright on the Python examples of the manual. `make lint` calls this.
 
 The blocks of one page continue each other, so each page becomes one module, in which every line keeps its number. On
-the pages in `SEPARATE`, each block is a program of its own.
+the pages in `SEPARATE`, each block is a program of its own. In the tutorial, one that begins with a comment such as
+`# bank.py` gets that name, so that others can import it.
 """
 
 import doctest
@@ -22,6 +23,7 @@ REFERENCE_HEAD = f"""# pyright: reportUnusedExpression=false
 address = cluster = ""
 """
 _BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+_FILE_NAME = re.compile(r"\s*# (\w+\.py)\n")
 
 
 def modules(page: Path) -> Iterator[str]:
@@ -50,7 +52,8 @@ def main() -> int:
     pages: dict[str, str] = {}
     with tempfile.TemporaryDirectory() as folder:
         for origin, source in examples():
-            name = f"example_{len(pages)}.py"
+            own_name = _FILE_NAME.match(source) if origin.endswith("tutorial.md") else None
+            name = own_name[1] if own_name else f"example_{len(pages)}.py"
             pages[name] = origin
             Path(folder, name).write_text(source)
         Path(folder, "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
