@@ -17,6 +17,7 @@ import html
 import math
 import platform
 import re
+import statistics
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -30,6 +31,8 @@ APPENDIX = "docs/internals/benchmarks.md"
 PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
 CAPTION = re.compile(r"(?m)^Measured .*")
+MACHINE = re.compile(r"Measured with .*?Python [\d.]+\.")
+SIZES = re.compile(r", \d.*")  # the end of the label of a set of data
 STOLEN = re.compile(r"The host took ([\d.]+) % of the processor time")
 STOLEN_PERCENT_MAX = 5
 
@@ -50,11 +53,12 @@ class Excerpt:
 
 
 @dataclass(frozen=True)
-class Headlines:
-    """A table of the README. Each of its cells is the last cell of an excerpt with one row."""
+class Headline:
+    """A row of the README's table, with the mean and the worst of the ratios in the last column of an excerpt."""
 
-    header: list[str]
-    rows: dict[str, list[Excerpt]]
+    title: str
+    excerpt: Excerpt
+    label: str = "{0}"  # names the worst row; a format string that takes its cells
 
 
 @dataclass(frozen=True)
@@ -66,15 +70,7 @@ class Chart:
     excerpt: Excerpt
 
 
-def _means(table: str, *columns: str) -> list[Excerpt]:
-    return [Excerpt("real", "geometric mean", column, table) for column in columns]
-
-
-def _sizes(part: str, row: str) -> list[Excerpt]:
-    """Return a row of a part, and the same row with ten times the data."""
-    return [Excerpt(part, row), Excerpt(f"{part}-large", row)]
-
-
+STEPS = r"(?!geometric)"
 EXCERPTS = {
     "cold": Excerpt("cold"),
     "shared": Excerpt("shared", r"(get|put|read and write.*) \| 16 ", r"(?!processes).*"),
@@ -82,49 +78,26 @@ EXCERPTS = {
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
 }
 HEADLINES = [
-    Headlines(
-        ["what programs call", "rate", "with ten times the data"],
-        {
-            "the recipes beside SQLite: the geometric mean of their steps": _sizes("applications", "geometric mean"),
-            "the recipes beside SQLite: averaging a time series": _sizes("applications", "series: mean"),
-            "a view of dataclasses beside LMDB: get": _sizes("interfaces", "dataclass: get"),
-            "a view of dataclasses beside LMDB: put": _sizes("interfaces", r"dataclass: put \|"),
-            "a view of dataclasses beside LMDB: scan of 20": _sizes("interfaces", "dataclass: scan of 20"),
-            "asyncio beside blocking calls of LMDB: get": _sizes("interfaces", "asyncio: get"),
-            "asyncio beside blocking calls of LMDB: put": _sizes("interfaces", "asyncio: put"),
-            "asyncio beside blocking calls of LMDB: scan of 20": _sizes("interfaces", "asyncio: scan of 20"),
-        },
-    ),
-    Headlines(
-        ["the library", "gets", "loads", "size on disk"],
-        {
-            "default options, beside RocksDB with all data in its cache": _means(
-                "data", "gets / RocksDB, 128 MiB", "load / RocksDB", "size / RocksDB"
-            ),
-            "default options, beside LMDB": _means("data", "gets / LMDB", "load / LMDB", "size / LMDB"),
-            "without compression, beside LMDB": _means("without", "gets / LMDB", "load / LMDB", "size / LMDB"),
-        },
-    ),
-    Headlines(
-        ["a cluster beside etcd", "rate"],
-        {
-            "the mean of all shapes": [Excerpt("cluster", "geometric mean of all", table="of the")],
-            "the mean of the shapes with a single caller": [Excerpt("cluster", ".* of single", table="of the")],
-            "the worst shape": [Excerpt("cluster", "worst", table="of the")],
-            "after the promotion of 28 MB: puts from 32 tasks": [
-                Excerpt("cluster", r"promoted.* \| put", "nokv / etcd")
-            ],
-            "after the promotion of 28 MB: transactions of two keys": [
-                Excerpt("cluster", r"promoted.* \| txn2", "nokv / etcd")
-            ],
-        },
+    Headline("a graph of packages, beside SQLite", Excerpt("dependencies", STEPS)),
+    Headline("a chat store with asyncio, beside SQLite", Excerpt("chat", STEPS)),
+    Headline("a ledger with pydantic, beside SQLite", Excerpt("ledger", STEPS)),
+    Headline("the guide's three recipes, beside SQLite", Excerpt("applications", STEPS)),
+    Headline("gets of bytes, beside RocksDB", Excerpt("real", STEPS, "gets / RocksDB, 128 MiB")),
+    Headline("loads, beside RocksDB", Excerpt("real", STEPS, "load / RocksDB")),
+    Headline("gets, beside LMDB", Excerpt("real", STEPS, "gets / LMDB")),
+    Headline("scans, beside LMDB", Excerpt("real", STEPS, "scans / LMDB")),
+    Headline("loads, beside LMDB", Excerpt("real", STEPS, "load / LMDB")),
+    Headline(
+        "a cluster of three, beside etcd",
+        Excerpt("cluster", r"(?!8, spread)", "work|callers|nokv / etcd"),
+        "`{1}` from {2}, in {0} regions",
     ),
 ]
 CHARTS = {
     "docs/images/gets-beside-lmdb.svg": Chart(
         "Random gets per second with default options, as a multiple of LMDB's",
         "{0}",
-        Excerpt("real", r"(?!geometric)", r"gets / LMDB"),
+        Excerpt("real", STEPS, r"gets / LMDB"),
     ),
     "docs/images/cluster-beside-etcd.svg": Chart(
         "Operations per second with 32 tasks, as a multiple of etcd's",
@@ -210,17 +183,17 @@ def quote(appendix: str, excerpt: Excerpt) -> str:
     return "\n\n".join([markdown(rows[0], rows[1:]), *_captions(appendix, excerpt)]) if rows else ""
 
 
-def headlines(appendix: str, table: Headlines) -> str:
-    """Return a table of the README, followed by its captions. A row is left out if none of its cells was measured."""
-
-    def cell(excerpt: Excerpt) -> str:
-        rows = select(appendix, excerpt)
-        return rows[1][-1] if rows and len(rows[1]) > 1 else "-"
-
-    cells = {label: list(map(cell, excerpts)) for label, excerpts in table.rows.items()}
-    rows = [[label, *row] for label, row in cells.items() if set(row) != {"-"}]
-    captions = dict.fromkeys(line for row in table.rows.values() for one in row for line in _captions(appendix, one))
-    return "\n\n".join([markdown(table.header, rows), *captions])
+def headlines(appendix: str) -> str:
+    """Return the table of the README, followed by one line that names the machines."""
+    lines = ["| NoKV's rate over the other's | mean | worst | the worst is |", "|---|--:|--:|---|"]
+    for headline in HEADLINES:
+        _, *rows = select(appendix, headline.excerpt)
+        mean = statistics.geometric_mean(float(row[-1]) for row in rows)
+        first, *worst = min(rows, key=lambda row: float(row[-1]))
+        label = headline.label.format(SIZES.sub("", first), *worst)
+        lines.append(f"| {headline.title} | {mean:.2f} | {worst[-1]} | {label} |")
+    captions = (line for headline in HEADLINES for line in _captions(appendix, headline.excerpt))
+    return "\n".join([*lines, "", " ".join(dict.fromkeys(MACHINE.findall("\n".join(captions))))])
 
 
 def draw(chart: Chart, rows: Rows) -> str:
@@ -254,7 +227,7 @@ def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
     """Return the content that the pages and charts must have for this appendix, by their paths."""
     files = {name: (root / name).read_text("utf-8") for name in PAGES}
     texts = {name: quote(appendix, excerpt) for name, excerpt in EXCERPTS.items()}
-    texts["headlines"] = "\n\n".join(headlines(appendix, table) for table in HEADLINES)
+    texts["headlines"] = headlines(appendix)
     for name, text in texts.items():
         for page in PAGES:
             files[page] = _replaced(files[page], "excerpt", name, text)
