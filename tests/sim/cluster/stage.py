@@ -75,7 +75,7 @@ class Stage:
         )
 
 
-def play(script: Callable[[Stage], Awaitable[Any]]) -> Any:
+def play(script: Callable[[Stage], Awaitable[Any]], *, limit_s: float = 60) -> Any:
     """Run the script in virtual time, and return its result."""
     sim = ClusterSim(3)  # its leaders stay together
     sim.borders = [b"5-"]
@@ -86,5 +86,5 @@ def play(script: Callable[[Stage], Awaitable[Any]]) -> Any:
 
     with sim.founded():
         task = sim.judge.spawn(program())
-        assert sim.until(60, task.done)
+        assert sim.until(limit_s, task.done)
         return task.result()

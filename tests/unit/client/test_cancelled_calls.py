@@ -21,7 +21,7 @@ def test_a_client_works_after_each_cancellation(kind):
         cases = {name: case for name, case in CLUSTER_CASES.items() if name.startswith("store.") == (kind == "store")}
         await run_cases(await stage.client(), cases)
 
-    play(script)
+    play(script, limit_s=180)  # `declare` alone has about 60 points, and each is tried twice.
 
 
 @pytest.mark.long(ci=True)
