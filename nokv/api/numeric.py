@@ -33,10 +33,11 @@ class Addition:
         format: CounterFormat | None = None,
     ) -> None:
         """`decode` takes the key and its stored value. `format` names the encoding, unless only they know it."""
-        self.by, self._decode, self._encode = python_scalar(by), decode, encode
-        self.format = format
-        if not _is_number(self.by):
-            raise UsageError(f"by={by!r:.100} is not a finite number")
+        self.by, self._decode, self._encode, self.format = by, decode, encode, format
+        if type(by) is not int:
+            self.by = python_scalar(by)
+            if not _is_number(self.by):
+                raise UsageError(f"by={by!r:.100} is not a finite number")
 
     def apply(self, key: bytes, stored: bytes | None) -> tuple[bytes, Any]:
         """Return the bytes to store in place of `stored`, and the sum as a later read returns it."""

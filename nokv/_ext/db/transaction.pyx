@@ -21,7 +21,7 @@ from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport Store
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
-from nokv._ext.typed.numbers cimport parse_integer
+from nokv._ext.typed.numbers cimport int_at, int_bytes, parse_integer
 from nokv._ext.typed.tokens cimport Span
 
 from functools import partial
@@ -38,7 +38,7 @@ from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
 from nokv.api.derived import refuse_coroutine
 from nokv.api.losses import QUICK_S, check_attempts
-from nokv.api.numeric import addition, python_scalar
+from nokv.api.numeric import Addition, CounterFormat, addition, python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.errors import Closed, Conflict, NotFound
 
@@ -54,7 +54,7 @@ cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored ro
 _KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
 
 cdef int64_t QUICK_NS = int(QUICK_S * 1e9)
-cdef object ABSENT = pending.ABSENT
+cdef object ABSENT = pending.ABSENT, ADDITION = Addition, INT64 = CounterFormat.INT64
 cdef list NO_RANGES = []
 cdef object LOWER_BOUND = itemgetter(0)
 
@@ -336,12 +336,13 @@ cdef class TransactionCore:
         cdef UsedFamily used = self.use(family)
         cdef bytes name = as_bytes(key, "key"), stored, data
         cdef int64_t number = 0
+        cdef object total
         if ttl is not None:
             ttl_ms = milliseconds(ttl, ttl_ms)
         stored = self.read(used, name, None)
-        if small_sum(stored, by, &number):
-            data, total = b"%d" % number, number
-        else:
+        data = small_sum(stored, by, &number)
+        total = number
+        if data is None:
             data, total = addition(by).apply(name, stored)
         if stored is not None:
             write(used, name, data, self.expiry(used, name))
@@ -611,7 +612,7 @@ def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms,
 
     A small integer is read and committed without a snapshot, which a single read does not need. If that commit fails, or for
     any other number, a transaction does the work."""
-    cdef bytes name = as_bytes(key, "key"), stored, prefix
+    cdef bytes name = as_bytes(key, "key"), stored, prefix, data
     cdef WriteBatch batch = WriteBatch.__new__(WriteBatch)
     cdef Store store = db if db._ready else db._fresh()
     cdef uint8_t number = batch.family_id(family)
@@ -625,10 +626,11 @@ def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms,
     # The expiry is read first, because a compaction may drop the value as soon as it has expired.
     expires_at_ms = stored_expiry(store, prefix, sequence) if store._expiring else None
     stored = store.read(number, name, sequence, None, 0)
-    if small_sum(stored, by, &total):
+    data = small_sum(stored, by, &total)
+    if data is not None:
         if stored is None:
             expires_at_ms = None if ttl_ms is None else expiry_of(ttl_ms, db._now_ms())
-        add_write(batch, number, name, b"%d" % total, expires_at_ms)
+        add_write(batch, number, name, data, expires_at_ms)
         # Only a shared directory compares keys. A plain one accepts no write at all in between.
         if db._write_after(batch, sequence, None if store is db else {prefix}, NO_RANGES, sync):
             return total
@@ -723,14 +725,25 @@ cdef bytes stored_key(uint8_t family, bytes key):
     return stored
 
 
-cdef bint small_sum(bytes stored, by, int64_t* total) except -1:
-    """Add `by` to a counter, which may be missing. Return False unless both are small integers. api/numeric.py adds any others."""
+cdef bytes small_sum(bytes stored, by, int64_t* total):
+    """Add `by` to a counter, which may be missing, and return its new bytes.
+
+    Return None unless both are small integers, in decimal text or in the bytes of an `int` view. api/numeric.py adds any others."""
+    cdef bint is_binary = type(by) is ADDITION and by.format is INT64
     cdef int overflow = 0
     total[0] = 0
-    if type(by) is not int or (stored is not None and not parse_integer(Span(PyBytes_AS_STRING(stored), PyBytes_GET_SIZE(stored)), total)):
-        return False
+    if is_binary:
+        by = by.by
+    if type(by) is not int:
+        return None
+    if stored is not None and is_binary:
+        if len(stored) != 8:
+            return None
+        total[0] = int_at(stored)
+    elif stored is not None and not parse_integer(Span(PyBytes_AS_STRING(stored), PyBytes_GET_SIZE(stored)), total):
+        return None
     cdef int64_t step = PyLong_AsLongLongAndOverflow(by, &overflow)
-    if overflow or not -SMALL_MAX <= step <= SMALL_MAX:
-        return False
+    if overflow or not -SMALL_MAX <= step <= SMALL_MAX or not -SMALL_MAX <= total[0] <= SMALL_MAX:
+        return None
     total[0] += step
-    return True
+    return int_bytes(total[0]) if is_binary else b"%d" % total[0]

@@ -12,12 +12,12 @@ duplicate, so an entry with such a part is no claim. See docs/internals/formats/
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memchr, memcmp
 
 from nokv._ext.typed.fields cimport AS_JSON, AS_PARTS, Column, FieldReader
 from nokv._ext.typed.kinds cimport STRING, Kind, enter, has_member, span_of, take_member
-from nokv._ext.typed.numbers cimport parse_integer
+from nokv._ext.typed.numbers cimport int_at, parse_integer
 from nokv._ext.typed.parts cimport NONE, Part, Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_raw, write_text
 from nokv._ext.typed.tokens cimport Members, Span, is_null, skip_printable
 
@@ -218,7 +218,6 @@ cdef inline bint spells_key(Keeper keeper, bytes key, bytes value) except -1:
     """Return True if the key is one int or one text, and its field evidently has that value. This makes no object."""
     cdef Span field
     cdef int64_t number = 0
-    cdef int at
     if (keeper.encode_key is not encode_int and keeper.encode_key is not encode_text) or len(keeper.key_reader.columns) != 1:
         return False
     keeper.key_reader.locate(span_of(key), span_of(value), span_of(key), &field)
@@ -227,12 +226,7 @@ cdef inline bint spells_key(Keeper keeper, bytes key, bytes value) except -1:
         if field.size != len(key) + 2 or len(key) == 0 or field.start[0] != c'"' or memchr(stored, c"\\", len(key)):
             return False
         return memcmp(field.start + 1, stored, len(key)) == 0
-    if len(key) != 8 or not parse_integer(field, &number):
-        return False
-    for at in range(8):
-        if <uint8_t>stored[at] != <uint8_t>((<uint64_t>number + (1ULL << 63)) >> (56 - 8 * at)):
-            return False
-    return True
+    return len(key) == 8 and parse_integer(field, &number) and int_at(stored) == number
 
 
 cdef str shown_key(Keeper keeper, bytes key):

@@ -20,7 +20,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from nokv._ext.typed.kinds cimport FIELDS_MAX, INTEGER, NUMBER, RECORD, Kind, span_of, trimmed
-from nokv._ext.typed.numbers cimport EXACT_DIGITS_MAX, parse_integer, parse_short_number
+from nokv._ext.typed.numbers cimport EXACT_DIGITS_MAX, int_at, parse_integer, parse_short_number
 from nokv._ext.typed.packed cimport unpack_row
 from nokv._ext.typed.parts cimport Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_raw
 from nokv._ext.typed.tokens cimport Span, span_between, word_at
@@ -33,6 +33,7 @@ cdef dict SOURCES = {"key": FROM_KEY, "value": FROM_VALUE, "entry": FROM_ENTRY}
 cdef dict FORMS = {"json": AS_JSON, "parts": AS_PARTS, "str": AS_TEXT, "bytes": AS_BYTES, "int": AS_INT}
 cdef bytes NULL_JSON = b"null"
 cdef object PACKED = object()
+cdef int64_t EXACT_INT_MAX = 1LL << 53      # a double holds each integer up to this size
 cdef int64_t SMALL_SUM_MAX = 1LL << 61      # two numbers of this size can be added in 64 bits
 
 cdef enum:
@@ -79,8 +80,6 @@ cdef class Column:
 
     cdef object object_at(self, Span span):
         cdef Reader reader
-        cdef uint64_t bits = 0
-        cdef int at
         if self.form == AS_JSON:
             item = self.json_at(self.kind, span)
         elif self.form == AS_PARTS:
@@ -94,9 +93,7 @@ cdef class Column:
         elif span.size != 8:
             raise ValueError(f"{span.size} bytes, not 8")
         else:
-            for at in range(8):
-                bits = bits << 8 | <uint8_t>span.start[at]
-            item = <int64_t>(bits - (1ULL << 63))
+            item = int_at(span.start)
         return item if self.convert is None or item is None else self.convert(item)
 
 
@@ -432,6 +429,9 @@ cdef class Summarizer:
                 if field.form == AS_JSON and field.convert is None and field.kind.members is None:
                     is_integer = field.kind.sort == INTEGER and span.size <= EXACT_DIGITS_MAX and parse_integer(span, &number)
                     is_real = field.kind.sort == NUMBER and parse_short_number(span, &real)
+                elif field.form == AS_INT and field.convert is None and span.size == 8:
+                    number = int_at(span.start)
+                    is_integer = -EXACT_INT_MAX <= number <= EXACT_INT_MAX
                 if not is_integer and not is_real:
                     item = field.object_at(span)
             summary = self.summary_at(spans, writer)

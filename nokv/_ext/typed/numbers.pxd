@@ -1,12 +1,30 @@
-"""Parses the usual spellings of JSON numbers, without making objects. kinds.pyx converts all others."""
+"""Converts the usual spellings of JSON numbers, and the eight bytes of an `int` view. kinds.pyx converts all other numbers."""
 
-from libc.stdint cimport int64_t
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from nokv._ext.typed.tokens cimport Span
 
 cdef enum:
     SHORT_DIGITS_MAX = 18               # an integer of this length fits into 64 bits
     EXACT_DIGITS_MAX = 15               # and one of this length into a double
+
+cdef inline bytes int_bytes(int64_t number):
+    """Return the eight bytes of an integer. Its sign bit is inverted, so that they sort as the numbers do."""
+    cdef uint8_t data[8]
+    cdef uint64_t bits = <uint64_t>number ^ (1ULL << 63)
+    cdef int at
+    for at in range(8):
+        data[at] = <uint8_t>(bits >> (56 - 8 * at))
+    return PyBytes_FromStringAndSize(<char*>data, 8)
+
+cdef inline int64_t int_at(const char* data) noexcept nogil:
+    """Return the integer of these eight bytes."""
+    cdef uint64_t bits = 0
+    cdef int at
+    for at in range(8):
+        bits = bits << 8 | <uint8_t>data[at]
+    return <int64_t>(bits ^ (1ULL << 63))
 
 cdef inline bint parse_integer(Span span, int64_t* number) noexcept nogil:
     """Parse an integer that is not quoted. Return False if it is anything else, or too long."""

@@ -5,18 +5,18 @@ program's own codec, and to explain why a codec has refused something (nokv/api/
 """
 
 cimport cython
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.object cimport PyObject_Call
 from cpython.unicode cimport PyUnicode_AsUTF8String
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memchr
+
+from nokv._ext.typed.numbers cimport int_at, int_bytes
 
 from operator import index
 
 REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)       # with these, a codec refuses a key or a value
-
-cdef uint64_t INT_OFFSET = 1ULL << 63       # added to a signed integer, so that its bytes sort as the numbers do
 
 cdef enum Doubt:
     NO_DOUBT
@@ -193,24 +193,11 @@ def encode_int(number):
     return int_bytes(small)
 
 
-cdef inline bytes int_bytes(int64_t number):
-    cdef uint8_t data[8]
-    cdef uint64_t bits = <uint64_t>number + INT_OFFSET
-    cdef int at
-    for at in range(8):
-        data[at] = <uint8_t>(bits >> (56 - 8 * at))
-    return PyBytes_FromStringAndSize(<char*>data, 8)
-
-
 cpdef decode_int(bytes data):
-    cdef const uint8_t* digits = data     # This refuses None.
-    cdef uint64_t bits = 0
-    cdef int at
+    cdef const char* digits = data      # This refuses None.
     if len(data) != 8:
         raise ValueError(f"{len(data)} bytes, not 8")
-    for at in range(8):
-        bits = bits << 8 | digits[at]
-    return <int64_t>(bits - INT_OFFSET)
+    return int_at(digits)
 
 
 cdef object ENCODE_INT = globals()["encode_int"], DECODE_INT = globals()["decode_int"]      # A `RowCodec` calls these directly.

@@ -164,6 +164,31 @@ def test_an_increment_agrees_with_the_general_arithmetic(db: nokv.DB) -> None:
         assert db[b"n"] == stored
 
 
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_an_int_view_adds_exactly_or_refuses(db: nokv.DB, in_transaction: bool) -> None:
+    counters, integers = db.typed(key=str, value=int), [number for number in NUMBERS if type(number) is int]
+
+    def add(by):
+        return (
+            db.run(lambda txn: counters.within(txn).increment("n", by))
+            if in_transaction
+            else counters.increment("n", by)
+        )
+
+    for stored in [None, *(number for number in integers if -(2**63) <= number < 2**63)]:
+        for by in integers:
+            counters.delete("n") if stored is None else counters.put("n", stored)
+            if -(2**63) <= (total := (stored or 0) + by) < 2**63:
+                assert add(by) == total == counters["n"]
+            else:
+                with pytest.raises(nokv.UsageError):
+                    add(by)
+                assert counters.get("n") == stored
+    db.put(b"n", b"42")
+    with pytest.raises(nokv.SchemaMismatch):
+        add(1)
+
+
 def test_a_counter_keeps_its_expiry_in_memory_and_in_tables(db: nokv.DB) -> None:
     family = db.family("other")
     family.increment(b"expires", ttl_ms=10**9)
