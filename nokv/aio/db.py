@@ -115,6 +115,7 @@ class AsyncDB(Reads, Writes):
                     if inner is DEFERRED:
                         inner = await self._host.call(self._target.transaction, sync=sync, isolation=isolation)
                     txn = AsyncTransaction(self._host, inner)
+                    txn._calls.put_off_pauses()
                     try:
                         with Scope(self._target, inner):
                             answer = await function(txn)

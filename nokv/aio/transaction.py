@@ -121,6 +121,7 @@ class AsyncTransaction:
         return self._inner.closed
 
     async def __aenter__(self) -> AsyncTransaction:
+        self._calls.put_off_pauses()
         self._block = self._block or Scope(self._host.database, self._inner).__enter__()
         return self
 
@@ -345,14 +346,14 @@ class AsyncTransaction:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
 
         Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
-        if self._calls.attempt(None, self._host.try_commit, self._inner) is DEFERRED:
+        if self._calls.end(self._host.try_commit, self._inner) is DEFERRED:
             await self._host.write(None, self._calls.locked, self._inner.commit)
         elif self._host.must_pause:
             await self._host.pause()
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
-        if self._calls.attempt(None, self._host.try_call, self._inner.rollback) is DEFERRED:
+        if self._calls.end(self._host.try_call, self._inner.rollback) is DEFERRED:
             await self._host.call(self._calls.locked, self._inner.rollback)
         elif self._host.must_pause:
             await self._host.pause()

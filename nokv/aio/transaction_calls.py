@@ -14,6 +14,7 @@ from nokv.aio.threads import Host
 from nokv.api.types import FamilyLike
 
 SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
+SHORT_CALLS = 8  # a transaction with at most this many inline calls lets other tasks run only at its end
 _NO_LOCK = nullcontext()
 
 
@@ -28,6 +29,13 @@ class TransactionCalls:
         self._mutex = threading.Lock()
         self._changing = threading.RLock()  # A change on a thread takes this, and then the mutex.
         self._changed_keys: dict[bytes | None, int] = {}  # the number of such changes by key; None stands for any key
+        self._unpaused_calls = 0
+
+    def put_off_pauses(self) -> None:
+        """Let no other task run after the next few inline calls. The transaction must be certain to end, which pauses.
+
+        Tasks that paused in the middle of their short transactions would conflict with each other."""
+        self._unpaused_calls = SHORT_CALLS
 
     def locked[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a function while no other call of the transaction runs."""
@@ -39,9 +47,18 @@ class TransactionCalls:
         if not _is_at_hand(family) or not self._mutex.acquire(blocking=False):
             return DEFERRED
         try:
-            return try_call(*args, **kwargs)
+            found = try_call(*args, **kwargs)
         finally:
             self._mutex.release()
+        if self._unpaused_calls:
+            self._unpaused_calls -= 1
+            self._host.must_pause = False
+        return found
+
+    def end(self, try_call: Callable[[Any], Any], argument: Any) -> Any:
+        """Attempt the commit or the rollback."""
+        self._unpaused_calls = 0
+        return self.attempt(None, try_call, argument)
 
     async def change[T](
         self, family: FamilyLike, key: object, function: Callable[..., T], /, *args: Any, **kwargs: Any

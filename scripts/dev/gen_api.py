@@ -421,7 +421,8 @@ def threaded_transaction(declared: Method) -> list[str]:
         if method.name in INLINE_IN_TRANSACTIONS:
             plain = _arguments(method.whole, _unchanged).replace("=family", "=blocking_family(family)")
             attempt = INLINE_IN_TRANSACTIONS[method.name].format(function=function, arguments=plain).rstrip(", ")
-            body = _inline_first(method, f"self._calls.attempt({family}, self._host.{attempt})", call)
+            first = "end(" if method.name in ("commit", "rollback") else f"attempt({family}, "
+            body = _inline_first(method, f"self._calls.{first}self._host.{attempt})", call)
     return _define(method, body, awaited=any("await" in line for line in body), retype=_asyncio_types)
 
 

@@ -7,8 +7,7 @@ from nokv._ext.db.apply import WritableStore
 DEFERRED: object
 
 class InlineCalls:
-    @property
-    def must_pause(self) -> bool: ...
+    must_pause: bool
     @property
     def preceding(self) -> set[Future[Any]]: ...
     @property

@@ -46,7 +46,7 @@ cdef class InlineCalls:
     cdef bint is_shared
     cdef int64_t slice_end_ns
     cdef bint owes_pause            # a call has raised after the end of the slice, so its task has not paused
-    cdef readonly bint must_pause
+    cdef public bint must_pause
     cdef readonly set preceding     # the calls on threads that a later call must not overtake
 
     def __cinit__(self, *args, **kwargs):

@@ -15,6 +15,7 @@ import nokv
 import nokv.aio
 from nokv._ext.base.scopes import Scope
 from nokv.aio.threads import Host
+from nokv.aio.transaction_calls import SHORT_CALLS
 from nokv.api import view_codecs
 from nokv.api.fair_queue import Ticket
 from nokv.engine.write.writer import Writer
@@ -362,11 +363,23 @@ async def pop_missing(db):
         await db.pop(b"missing")
 
 
-@pytest.mark.parametrize(
-    "call",
-    [lambda db: db.get(b"001"), lambda db: db.put(b"k", b"v"), lambda db: rows_of(db.scan(b"x")), pop_missing],
-    ids=["get", "put", "scan", "error"],
-)
+async def read_in_block(db):
+    async with db.transaction() as txn:
+        await txn.get(b"001")
+
+
+BUSY_CALLS = {
+    "get": lambda db: db.get(b"001"),
+    "put": lambda db: db.put(b"k", b"v"),
+    "scan": lambda db: rows_of(db.scan(b"x")),
+    "error": pop_missing,
+    "run": lambda db: db.run(lambda txn: txn.increment(b"n")),
+    "block": read_in_block,
+    "abandoned": lambda db: db.transaction().get(b"001"),
+}
+
+
+@pytest.mark.parametrize("call", BUSY_CALLS.values(), ids=BUSY_CALLS)
 async def test_a_busy_task_lets_others_run_and_can_be_cancelled(db, call):
     calls = 0
 
@@ -386,6 +399,21 @@ async def test_a_busy_task_lets_others_run_and_can_be_cancelled(db, call):
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+async def test_only_a_long_transaction_lets_other_tasks_run_before_its_end(db):
+    others, turns = [], []
+
+    async def read(txn):
+        for _ in range(3 * SHORT_CALLS):
+            time.sleep(0.002)  # The task's own work uses up the time slice.
+            asyncio.get_running_loop().call_soon(others.append, None)
+            await txn.get(b"001")
+            turns.append(len(others))
+
+    await db.get(b"001")
+    await db.run(read)
+    assert turns == [0] * SHORT_CALLS + list(range(SHORT_CALLS + 1, 3 * SHORT_CALLS + 1))
 
 
 async def put_in_transaction(db, value, **options):
