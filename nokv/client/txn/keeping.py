@@ -17,12 +17,12 @@ from nokv._ext.typed.entries import Changes, Keeper
 from nokv.api.schema.keepers import check_version
 from nokv.api.schema.unknown import keep_unknown
 from nokv.client.arguments import check_step_sizes
-from nokv.client.backend import RUN_AGAIN, Backend, Commit, Scan, conflict_on
+from nokv.client.backend import Backend, Commit, Scan, conflict_on
 from nokv.client.declarations import Declarations, Known
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.waves import TimeLimit
 from nokv.cluster.keyspace import KeyRange, Keyspace
-from nokv.errors import Conflict, Duplicate, SchemaMismatch, UsageError
+from nokv.errors import Duplicate, SchemaMismatch, UsageError
 
 WHOLE_FAMILY = [(b"", None)]
 READ_AT_ONCE = 1024
@@ -53,13 +53,13 @@ async def kept(
     commit: Commit,
     written: Written,
     versions: Mapping[str, int],
-    lasting: Collection[Keyspace],
+    lasting: Mapping[Keyspace, Collection[bytes]],
     deadline: float,
     *,
     may_assume: bool,
 ) -> Kept:
     """Hold `commit` to the declarations. `versions` has those that the program's handles have declared, and `lasting`
-    the families whose records the transaction has taken never to expire.
+    the keys whose records the transaction has taken never to expire.
 
     Raise UsageError for a record that does not fit, Duplicate, and SchemaMismatch."""
     has_ranges = any(own.erased and own.erased != WHOLE_FAMILY for _, own in written)
@@ -67,9 +67,11 @@ async def kept(
     limit = TimeLimit(backend.deadlines, deadline)
     while True:
         known = await _declarations_for(backend, commit, written, limit.deadline)
-        if not all(map(known.never_expires, lasting)):
-            raise Conflict("a declaration has changed meanwhile", hint=RUN_AGAIN)
-        attempt = _Attempt(backend, commit, known, limit, by_value=by_value)
+        doubted = [space.wrap(key) for space in lasting if not known.never_expires(space) for key in lasting[space]]
+        if doubted:
+            await _check_lasting(backend, commit, doubted, limit.deadline)
+        # A comparison of values would not notice a time to live that one of those records gets from now on.
+        attempt = _Attempt(backend, commit, known, limit, by_value=by_value and not doubted)
         try:
             for space, own in written:
                 keeper = known.keepers.get(space.id)
@@ -83,6 +85,18 @@ async def kept(
             raise
         is_governed = any(space.id in known.keepers for space, _ in written)
         return Kept(attempt.result(is_governed=is_governed), attempt.is_long)
+
+
+async def _check_lasting(backend: Backend, commit: Commit, keys: list[bytes], deadline: float) -> None:
+    """Raise Conflict unless these raw keys have no time to live, now that the records of their families may have one.
+
+    If the commit has expiries, it may have made that change itself, and has a timestamp at which it can read."""
+    if not commit.expiries:
+        raise conflict_on(keys[0], "the declaration of the family of {} has changed meanwhile")
+    expiries = await backend.expiries_of(keys, commit.hold, deadline)
+    for key in keys:
+        if expiries.get(key) is not None:
+            raise conflict_on(key, "{} has changed since it was read")
 
 
 async def _declarations_for(backend: Backend, commit: Commit, written: Written, deadline: float) -> Known:

@@ -92,7 +92,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     _can_summarize = False
     _versions: Mapping[str, int] = {}  # those that the handles of its families have declared; it is replaced as a whole
     _as_is = False  # the writes are not held to the declarations, because they carry one out
-    _lasting: frozenset[Keyspace] = frozenset()  # the families whose expiries were not read, because they had none
+    _lasting: dict[Keyspace, set[bytes]] | None = None  # the keys whose expiry was not read, as their family had none
     _block: Scope | None = None  # the scope of `with` or `async with`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
@@ -270,7 +270,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the expiry that a key keeps when its value is replaced."""
         declarations = self.backend.declarations
         if declarations is not None and declarations.never_expires(space := await self.keyspace(family)):
-            self._lasting |= {space}  # The commit checks this against the declarations with which it passes the fence.
+            own = self._writes.get(space.name)
+            if own is not None and key in own.values:
+                return own.expiries.get(key)
+            # The commit checks this against the declarations with which it passes the fence.
+            self._lasting = self._lasting or {}
+            self._lasting.setdefault(space, set()).add(key)
             return None
         return await self._read_expiry(key, family)
 
@@ -722,7 +727,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         backend = self.backend
         if self._as_is:
             return Kept(commit._replace(declared_ts=Declarations.of(backend).known.timestamp))
-        return await kept(backend, commit, written, self._versions, self._lasting, deadline, may_assume=may_assume)
+        lasting = self._lasting or {}
+        return await kept(backend, commit, written, self._versions, lasting, deadline, may_assume=may_assume)
 
     async def _explains_refusal(self, written: Written, deadline: float) -> bool:
         from nokv.client.declarations import Declarations

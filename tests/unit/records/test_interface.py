@@ -68,6 +68,32 @@ async def test_patch_keeps_the_expiry_and_moves_the_entries(db):
         await resolved(issues.patch(1, pionts=2))
 
 
+@pytest.mark.parametrize("expiring", [1, 2], ids=["the patched record", "another record"])
+async def test_a_transaction_may_patch_beside_the_first_time_to_live_of_a_family(db, expiring):
+    issues = await declare_issues(db)
+    await resolved(issues.put(1, issue(1)))
+    async with entered(db.transaction()) as txn:
+        await resolved(issues.within(txn).put(expiring, issue(expiring), ttl=timedelta(hours=1)))
+        await resolved(issues.within(txn).patch(1, points=8))
+
+    assert await resolved(issues.get(1)) == issue(1, points=8)
+    assert await resolved(issues.ttl(expiring)) is not None
+    assert (await resolved(issues.ttl(1)) is None) == (expiring != 1)
+
+
+async def test_a_patch_does_not_undo_a_time_to_live_that_was_given_meanwhile(stores):
+    db = await stores.open()
+    issues, others = await declare_issues(db), await declare_issues(await stores.open())
+    await resolved(issues.put(1, issue(1)))
+    with pytest.raises(nokv.Conflict):
+        async with entered(db.transaction()) as txn:
+            await resolved(issues.within(txn).patch(1, points=8))
+            await resolved(issues.within(txn).put(2, issue(2), ttl=timedelta(hours=1)))
+            with txn.outside():
+                await resolved(others.touch(1, ttl=timedelta(hours=1)))
+    assert await resolved(issues.ttl(1)) is not None
+
+
 async def test_a_transaction_sees_its_writes_and_may_swap_unique_values(db):
     issues = await declare_issues(db)
     await resolved(issues.put_many({n: issue(n) for n in (1, 2, 3)}))
