@@ -1,7 +1,8 @@
 """Fetches the rows of an index, a page at a time: first the entries, and then their records, at one timestamp.
 
 The index may have been dropped or built again since the client has read its declaration. So the declaration is read at
-that timestamp too, beside the first entries, and no row is handed out before it has been checked.
+that timestamp too, beside the first entries, and no row is handed out before it has been checked. So is a key of the
+family, because declarations and entries are stored by name, and may belong to the successor of a dropped family.
 
 A timestamp, the entries and their records would be three requests in a row. So while the client waits for the
 timestamp, it reads the newest entries as a guess. It then asks for their records together with the entries, all at the
@@ -109,13 +110,13 @@ async def summarize_index(backend: Backend, read: IndexRead, summary: SummaryPla
     hold, query, deadlines = await point.hold(), read.query, backend.deadlines
     await deadlines.on_loop()
     hidden, plan = await _likely_place(Declarations.of(backend), read, deadlines.deadline(read.timeout_s))
-    row = hidden.wrap(declaration_key(read.space.name))
+    checked = [hidden.wrap(declaration_key(read.space.name)), _probe_key(read.space)]
     while True:
         wanted = IndexRange(plan, query)
         tally = Tally(summary, hidden, len(plan.prefix), (query.first, query.last) if plan.is_unique else None)
         scan = Scan(hidden.wrap(wanted.low), hidden.wrap(wanted.high), values=plan.is_unique, follower=read.follower)
-        (data,), _ = await _together(
-            backend.read_keys([row], hold.timestamp, deadlines.deadline(read.timeout_s), read.follower),
+        (data, _), _ = await _together(
+            backend.read_keys(checked, hold.timestamp, deadlines.deadline(read.timeout_s), read.follower),
             tally.add_scan(backend, scan, hold, read.timeout_s),
         )
         if (plan := _stored_plan(read, data)).prefix == wanted.plan.prefix:
@@ -131,6 +132,11 @@ async def _likely_place(declarations: Declarations, read: IndexRead, deadline: f
     assert hidden is not None
     keeper = declarations.known.keepers.get(read.space.id)
     return hidden, (keeper and keeper.find(read.query.plan)) or read.query.plan
+
+
+def _probe_key(space: Keyspace) -> bytes:
+    """Return a raw key whose read raises NotFound if the family has been dropped."""
+    return space.wrap(b"")
 
 
 def _stored_plan(read: IndexRead, declaration: bytes | None) -> IndexPlan:
@@ -184,7 +190,8 @@ class _Walk:
             await self._load_entries(hold)
         else:
             row = self.hidden.wrap(declaration_key(read.space.name))
-            _, records = await _together(self._load_entries(hold), self._values([row, *self._guessed], hold, deadline))
+            first_keys = [row, *(self._guessed or [_probe_key(read.space)])]
+            _, records = await _together(self._load_entries(hold), self._values(first_keys, hold, deadline))
             if (plan := _stored_plan(read, records[row])).prefix != wanted.plan.prefix:
                 return plan
             self._is_checked = True

@@ -168,6 +168,19 @@ async def test_a_failed_unique_index_leaves_the_family_as_it_was(db):
         issues.index("title")
 
 
+async def test_an_index_of_a_dropped_family_does_not_answer_for_its_successor(stores):
+    db, other = await stores.open(), await stores.open()
+    board = (await declare_issues(db)).index("board")
+    await resolved(other.drop_family("issues"))
+    await resolved((await declare_issues(other)).put(1, issue(1)))
+
+    for _ in range(2):  # A client first knows the old declaration, and then the new one.
+        with pytest.raises(nokv.NotFound):
+            await resolved(board.count())
+        with pytest.raises(nokv.NotFound):
+            await listed(board.scan(values=False))
+
+
 async def test_a_dropped_family_takes_its_declaration_with_it(db):
     issues = await declare_issues(db)
     await resolved(issues.add(issue(1)))
