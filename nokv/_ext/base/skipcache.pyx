@@ -5,8 +5,8 @@ or a compaction when a scan meets too many deletes. That costs I/O, and the read
 
 A reader records a run after walking RUN_ENTRIES_MIN entries, and the next reader walks only a few. A put inside a run
 cuts it in two, which costs memory and time. So readers earn one cut for every CREDIT_STEPS entries that they walk, and
-without credit the run is forgotten: this is a token bucket. When there are more than RUNS_MAX runs, those that save the most
-work are kept.
+without credit the run is forgotten: this is a token bucket. When there are more than RUNS_MAX runs, one that saves little
+work is forgotten. An index can need thousands, because each of its entries that moves leaves a delete behind.
 
 A reader may release the GIL while it walks, so a put may land in a range that it has already passed. The reader therefore
 registers a `Watch`, which remembers the smallest key that is put meanwhile, and its run ends before that key.
@@ -19,14 +19,18 @@ from libc.string cimport memcmp, memcpy, memmove, memset
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_SEEK, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer
 
 cdef enum:
-    RUNS_MAX = 256                  # beyond this, the run with the lowest priority is evicted
+    RUNS_ROOM = 8192                # the size of the list, and the largest value of RUNS_MAX
+    CANDIDATES = 64                 # an eviction compares the priorities of this many runs
     KEY_MAX = 1024                  # the longest key of a run, which bounds its memory
     CREDIT_STEPS = 8                # a reader earns one cut for this many entries that it walks
     CREDIT_MAX = 16384              # the maximum number of cuts that can be saved up
 
+cdef int64_t RUNS_MAX = RUNS_ROOM   # beyond this, a run with a low priority is evicted
 cdef uint64_t RUN_ENTRIES_MIN = 16  # the minimum number of entries that a run must save
 cdef uint64_t GROWTH = 8            # a known run is recorded again if it has grown by this many entries
-_KNOBS = {"RUN_ENTRIES_MIN": <size_t>&RUN_ENTRIES_MIN, "GROWTH": <size_t>&GROWTH}
+_KNOBS = {"RUNS_MAX": <size_t>&RUNS_MAX, "RUN_ENTRIES_MIN": <size_t>&RUN_ENTRIES_MIN, "GROWTH": <size_t>&GROWTH}
+
+cdef unsigned int next_candidate = 0    # goes round the list, like the hand of a clock
 
 
 # -- the list ---------------------------------------------------------------------------------------------------------
@@ -34,7 +38,7 @@ cdef SkipCache* skip_cache_new() noexcept nogil:
     cdef SkipCache* cache = <SkipCache*>calloc(1, sizeof(SkipCache))
     if cache != NULL:
         cache.references = 1
-        cache.runs = <TombstoneRun**>malloc(RUNS_MAX * sizeof(TombstoneRun*))
+        cache.runs = <TombstoneRun**>malloc(RUNS_ROOM * sizeof(TombstoneRun*))
         if cache.runs == NULL:
             free(cache)
             return NULL
@@ -123,18 +127,22 @@ cdef TombstoneRun* part_of(const TombstoneRun* run, const uint8_t* first, size_t
 
 
 cdef void insert(SkipCache* cache, int index, TombstoneRun* run) noexcept nogil:
-    """Insert a run, which may be NULL after a failed allocation. A full list evicts the run with the lowest priority.
+    """Insert a run, which may be NULL after a failed allocation. A full list evicts the candidate with the lowest priority.
 
     As in GreedyDual, the priority is the number of entries that a run saves, plus the age of the list when it was last used."""
-    cdef int i, least = 0
+    global next_candidate
+    cdef int i, least
     if run == NULL:
         return
     run.priority = cache.age + run.entries
-    if cache.count == RUNS_MAX:
-        for i in range(1, cache.count):
+    if cache.count >= RUNS_MAX:
+        least = next_candidate % <unsigned int>cache.count
+        for _ in range(CANDIDATES):
+            i = next_candidate % <unsigned int>cache.count
+            next_candidate += 1
             if cache.runs[i].priority < cache.runs[least].priority:
                 least = i
-        cache.age = cache.runs[least].priority
+        cache.age = max(cache.age, cache.runs[least].priority)
         remove(cache, least, 1)
         if least < index:               # the runs after the evicted one have moved down
             index -= 1

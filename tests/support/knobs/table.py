@@ -15,6 +15,7 @@ ENGINE: Table = {
     "_ext.base.crc32c.MEDIUM_MIN": (NEVER,),
     "_ext.base.crc32c.WIDE_MIN": (NEVER,),
     "_ext.base.skipcache.GROWTH": (1,),
+    "_ext.base.skipcache.RUNS_MAX": (1, 3),
     "_ext.base.skipcache.RUN_ENTRIES_MIN": (1, 3),
     "_ext.db.transaction.HIDDEN_ROWS_MIN": (1, 2),
     "_ext.memtable.memtable.FORGET_STEPS": (0, 1),

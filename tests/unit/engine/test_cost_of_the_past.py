@@ -127,6 +127,14 @@ def test_counting_and_listing(db: nokv.DB) -> None:
     assert passed(db, list) <= A_FEW
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_thousand_keys_that_have_moved_as_in_an_index(db: nokv.DB, reverse: bool) -> None:
+    owners, moves = 1000, 50
+    db.delete_many(job(owner) + b":%02d" % time for owner in range(owners) for time in range(moves))
+    db.put_many({job(owner) + b":%02d" % moves: b"" for owner in range(owners)})
+    assert passed(db, lambda db: list(db.scan(reverse=reverse))) <= owners * moves / 5
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("order", ["queue", "stack", "by priority"])
 def test_a_worker_pays_for_its_own_jobs_only(db: nokv.DB, order: str) -> None:
