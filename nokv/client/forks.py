@@ -25,6 +25,7 @@ LAZY_MODULES = (
     "nokv.client.txn.keeping",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",
+    "nokv.client.txn.tallies",
     "nokv.client.txn.transaction",
     "nokv.client.txn.versions",
     "nokv.client.watch",
