@@ -60,11 +60,10 @@ def check(kind: str, at: int, times: int | None) -> None:
             assert db.stats()["write"]["read_only"]
             assert dict(db.scan()) in HISTORY[done : done + 2]  # reads go on
         tried = Counter(files.struck)
-        told = bool(tried)
         try:
             db.close()
         except nokv.ReadOnly:
-            assert not told, "close complained again"
+            assert not refused, "close complained again"
         else:
             if not files.struck:
                 durable = done
