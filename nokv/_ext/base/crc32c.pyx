@@ -13,16 +13,18 @@ cdef extern from "crc32c.h" nogil:
     uint32_t (*nokv_crc32c)(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
     uint32_t nokv_crc32c_copy(uint32_t crc, uint8_t* out, const uint8_t* p, size_t n) noexcept nogil
     uint32_t nokv_crc32c_portable(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
-    size_t nokv_crc32c_folded_min, nokv_crc32c_medium_min, nokv_crc32c_wide_min
+    size_t FOLDED_MIN "nokv_crc32c_folded_min"
+    size_t MEDIUM_MIN "nokv_crc32c_medium_min"
+    size_t WIDE_MIN "nokv_crc32c_wide_min"
 
 crc32c = nokv_crc32c
 crc32c_copy = nokv_crc32c_copy
 
 cdef size_t GIL_BYTES = 32768       # for fewer bytes, releasing the GIL costs more than it gains
 _KNOBS = {
-    "FOLDED_MIN": <size_t>&nokv_crc32c_folded_min,
-    "MEDIUM_MIN": <size_t>&nokv_crc32c_medium_min,
-    "WIDE_MIN": <size_t>&nokv_crc32c_wide_min,
+    "FOLDED_MIN": <size_t>&FOLDED_MIN,
+    "MEDIUM_MIN": <size_t>&MEDIUM_MIN,
+    "WIDE_MIN": <size_t>&WIDE_MIN,
 }
 
 
