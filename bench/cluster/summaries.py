@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from bench.harness.manual import machine
 from bench.harness.nokv_cluster import local_cluster
 from bench.harness.processor import process_seconds
 
@@ -142,6 +143,7 @@ def main() -> None:
     ):
         print_questions(db, [os.getpid(), *(record.pid for record in cluster.records)], options.records, options.rounds)
         print_calls(db, directory, options.calls, options.rounds)
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":
