@@ -10,7 +10,7 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.support.releases import PREVIOUS, environment_of
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]
 
 PROGRAM = """
 import sys, nokv
