@@ -92,6 +92,8 @@ def _interruptibly[T](pool: ThreadPoolExecutor, connection: Any, work: Callable[
 
     try:
         pool.submit(run)
+        while not future.done():  # A signal that comes just before a wait is handled only when that ends.
+            wait([future], INTERRUPT_EVERY_S)
         return future.result()
     finally:
         future.cancel()

@@ -107,11 +107,13 @@ def test_what_is_refused(place, capsys, memory_path, query, problem):
 
 
 @pytest.mark.timeout(60, method="thread")
-def test_ctrl_c_ends_a_query(place, monkeypatch):
+@pytest.mark.parametrize("receiver", [threading.main_thread, threading.current_thread])
+def test_ctrl_c_ends_a_query(place, monkeypatch, receiver):
+    """A signal for another thread does not wake the main one, and neither does one that comes just before its wait."""
     batches = columns.Columns.batches
 
     def interrupting(self, pages):
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        signal.pthread_kill(receiver().ident, signal.SIGINT)
         return batches(self, pages)
 
     monkeypatch.setattr(columns.Columns, "batches", interrupting)
