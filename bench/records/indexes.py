@@ -22,7 +22,7 @@ from bench.harness.contest import Contest, Step
 from bench.harness.manual import markdown
 from bench.harness.sqlite import Sqlite
 
-PARTS = {10_000: "indexes", 3_000_000: "indexes-large"}
+PUBLISHED_RECORDS = 10_000
 CALLS, BATCH, PAGE = 2000, 1000, 20
 RECORDS_PER_PROJECT = 1000
 FIELDS = {"id": int, "project": str, "status": str, "assignee": int, "email": str, "title": str, "labels": list[str]}
@@ -207,13 +207,13 @@ def program(kind: Any, total: int, store: NokvTracker | SqliteTracker) -> Iterat
 
 def main() -> None:
     parser = contest.command_line(__doc__, rounds=3)
-    parser.add_argument("--records", type=int, default=10_000, help="the number of records in each family")
+    parser.add_argument("--records", type=int, default=PUBLISHED_RECORDS, help="the number of records in each family")
     choices = {"classes": list(CLASSES), "directories": ["plain", "shared"], "calls": ["blocking", "asyncio"]}
     for name, values in choices.items():
         parser.add_argument(f"--{name}", nargs="+", choices=values, default=values, help="measure only these")
     arguments = parser.parse_args()
-    if arguments.publish and arguments.records not in PARTS:
-        parser.error(f"the manual has tables only for these numbers of records: {list(PARTS)}")
+    if arguments.publish and arguments.records != PUBLISHED_RECORDS:
+        parser.error(f"the manual has a table only for {PUBLISHED_RECORDS} records")
 
     columns = {}
     with asyncio.Runner() as runner:
@@ -226,7 +226,7 @@ def main() -> None:
             columns[f"{name}, {directory}, {calls}"] = found.ratios()
     rows = [[step, *(f"{ratios[step]:.2f}" for ratios in columns.values())] for step in found.ratios()]
     table = found.table() if len(columns) == 1 else markdown(["NoKV's rate over SQLite's", *columns], rows)
-    contest.report(table, PARTS.get(arguments.records, ""), arguments)
+    contest.report(table, "indexes", arguments)
 
 
 if __name__ == "__main__":
