@@ -109,12 +109,12 @@ def _encode_request(groups: list[RegionCommands], dropped: tuple[int, ...] = ())
             message.write = True
         else:
             message.answer_bytes_max = group.answer_bytes_max
-        if group.read_ts:
-            message.read_ts, message.ts_reached = group.read_ts, group.ts_reached
+        if timestamp := group.read_ts or group.seen_ts:
+            message.read_ts, message.ts_reached = timestamp, group.ts_reached
         if group.more or group.follower:
             message.more, message.follower = group.more, group.follower
-        if group.passing:
-            message.passing.extend(group.passing)
+        if group.passing or group.rank:
+            message.passing.extend(group.passing or (group.rank,))
         if group.key_regions:
             message.key_regions.extend(group.key_regions)
     return request.SerializeToString()
@@ -129,10 +129,11 @@ def _decode_request(data: bytes) -> tuple[list[RegionCommands], Any]:
         group.request_id, group.deadline_ms = message.request_id, message.deadline_ms
         group.write, group.more, group.follower = message.write, message.more, message.follower
         group.answer_bytes_max = message.answer_bytes_max
-        if read_ts := message.read_ts:
-            group.read_ts, group.ts_reached = read_ts, message.ts_reached
-        if passing := message.passing:
-            group.passing = tuple(passing)
+        group.ts_reached = message.ts_reached
+        if group.write:
+            group.seen_ts, group.rank = message.read_ts, min(message.passing, default=0)
+        else:
+            group.read_ts, group.passing = message.read_ts, tuple(message.passing)
         if key_regions := message.key_regions:
             group.key_regions = tuple(key_regions)
         groups.append(group)
@@ -145,8 +146,8 @@ def _encode_response(replies: list[RegionReply]) -> bytes:
         message = response.replies.add(request_id=reply.request_id, results=reply.results)
         if reply.commit_ts:
             message.commit_ts = reply.commit_ts
-        if reply.more or reply.read_ts or reply.waited_ms:
-            message.more, message.read_ts, message.waited_ms = reply.more, reply.read_ts, reply.waited_ms
+        if reply.more or reply.resume_ts or reply.waited_ms:
+            message.more, message.read_ts, message.waited_ms = reply.more, reply.resume_ts, reply.waited_ms
         if reply.error:
             message.error.ParseFromString(reply.error)
     return response.SerializeToString()

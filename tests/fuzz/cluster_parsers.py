@@ -442,7 +442,7 @@ def parse_raft_odds(data: memoryview) -> None:
 
 def protobuf_messages() -> list[bytes]:
     group, reply = protowire.RegionCommands(b"commands", 7, 1, 2, 300), protowire.RegionReply(5, b"results", 1 << 60)
-    group.request_id, group.write, group.passing, group.key_regions = 5, True, (1 << 60, 3), (7, 8)
+    group.request_id, group.read_ts, group.passing, group.key_regions = 5, 1 << 61, (1 << 60, 3), (7, 8)
     reply.error = b"\x08\x06"
     return [
         protowire.encode_request([group, group], (3, 4)),

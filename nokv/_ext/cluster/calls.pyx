@@ -465,9 +465,8 @@ cdef class CallBatch:
                 self.done += 1
                 if self.write:
                     sender.seen_ts = reply.commit_ts
-                # In a reply, `read_ts` has another meaning than in a request. It is 0 unless the reply is partial, and then
-                # it is the timestamp at which the rest could be read. Here the calls that lack values get no answer instead.
-                request.answer(packed, partial=reply.read_ts != 0)
+                # The calls that a partial reply leaves without values get no answer.
+                request.answer(packed, partial=reply.resume_ts != 0)
 
             # 3. Wake the callers.
             request.wake_threads()

@@ -4,7 +4,7 @@ from libc.stdint cimport uint32_t, uint64_t
 
 @cython.final
 cdef class RegionCommands:
-    cdef public uint64_t request_id, region_id, store_id, conf_version, version, read_ts, seen_ts
+    cdef public uint64_t request_id, region_id, store_id, conf_version, version, read_ts, seen_ts, rank
     cdef public uint32_t deadline_ms, answer_bytes_max
     cdef public bint write, more, follower, ts_reached
     cdef public bytes commands
@@ -13,6 +13,6 @@ cdef class RegionCommands:
 
 @cython.final
 cdef class RegionReply:
-    cdef public uint64_t request_id, commit_ts, read_ts, waited_ms
+    cdef public uint64_t request_id, commit_ts, resume_ts, waited_ms
     cdef public bint more
     cdef public bytes results, error

@@ -9,6 +9,7 @@ class RegionCommands:
     version: int
     read_ts: int
     seen_ts: int
+    rank: int
     deadline_ms: int
     answer_bytes_max: int
     write: bool
@@ -26,13 +27,13 @@ class RegionCommands:
 class RegionReply:
     request_id: int
     commit_ts: int
-    read_ts: int
+    resume_ts: int
     waited_ms: int
     more: bool
     results: bytes
     error: bytes
     def __init__(
-        self, request_id: int = 0, results: bytes = b"", commit_ts: int = 0, read_ts: int = 0, waited_ms: int = 0
+        self, request_id: int = 0, results: bytes = b"", commit_ts: int = 0, resume_ts: int = 0, waited_ms: int = 0
     ) -> None: ...
 
 def encode_request(groups: list[RegionCommands], dropped: tuple[int, ...] = ()) -> bytes: ...

@@ -31,7 +31,7 @@ cdef enum:      # field numbers, by message
     CONTEXT_REGION_ID = 1, CONTEXT_EPOCH = 2, CONTEXT_STORE_ID = 3
     EPOCH_CONF_VERSION = 1, EPOCH_VERSION = 2
     RESPONSE_REPLIES = 1
-    REPLY_ID = 1, REPLY_ERROR = 2, REPLY_RESULTS = 3, REPLY_COMMIT_TS = 4, REPLY_MORE = 5, REPLY_READ_TS = 6, REPLY_WAITED_MS = 7
+    REPLY_ID = 1, REPLY_ERROR = 2, REPLY_RESULTS = 3, REPLY_COMMIT_TS = 4, REPLY_MORE = 5, REPLY_RESUME_TS = 6, REPLY_WAITED_MS = 7
     RAFT_FROM_NODE = 1, RAFT_PAYLOAD = 2, RAFT_TO_NODE = 3
 
 
@@ -40,7 +40,8 @@ cdef enum:      # field numbers, by message
 cdef class RegionCommands:
     """The RegionCommands message of kv.proto. The fields of its context and epoch are attributes of its own.
 
-    Only a read has a `read_ts`. Only a write has a `seen_ts`, above which it commits. They share one field on the wire."""
+    Only a read has a `read_ts`, and `passing`, the transactions whose locks it ignores. Only a write has a `seen_ts`, above which
+    it commits, and a `rank`, which is 0 unless its caller has priority. On the wire, a write uses the two fields of a read."""
 
     def __cinit__(self):
         self.commands = b""
@@ -60,16 +61,20 @@ cdef class RegionCommands:
 @cython.final
 @cython.no_gc
 cdef class RegionReply:
-    """The RegionReply message of kv.proto. `error` is an encoded RegionError, and empty after a success."""
+    """The RegionReply message of kv.proto. `error` is an encoded RegionError, and empty after a success.
+
+    `resume_ts` is 0 unless the reply to a read is partial, and then the timestamp at which to read the rest. kv.proto calls it `read_ts`."""
 
     def __cinit__(self):
         self.results = self.error = b""
 
-    def __init__(self, uint64_t request_id=0, bytes results not None=b"", uint64_t commit_ts=0, uint64_t read_ts=0, uint64_t waited_ms=0):
+    def __init__(
+        self, uint64_t request_id=0, bytes results not None=b"", uint64_t commit_ts=0, uint64_t resume_ts=0, uint64_t waited_ms=0
+    ):
         self.request_id = request_id
         self.results = results
         self.commit_ts = commit_ts
-        self.read_ts = read_ts
+        self.resume_ts = resume_ts
         self.waited_ms = waited_ms
 
 
@@ -126,8 +131,10 @@ cdef inline size_t number_size(uint64_t value) noexcept:
 
 cdef int put_group(Writer* w, RegionCommands group) except -1:
     cdef size_t epoch_size = number_size(group.conf_version) + number_size(group.version)
-    if group.read_ts if group.write else group.seen_ts:
-        raise ValueError("a write cannot have a read_ts, nor a read a seen_ts")
+    if group.write and (group.read_ts or group.passing):
+        raise ValueError("a write has neither read_ts nor passing")
+    if not group.write and (group.seen_ts or group.rank):
+        raise ValueError("a read has neither seen_ts nor rank")
     put_number(w, GROUP_ID, group.request_id)
     # The tag and the length of the epoch take two bytes, because it is shorter than 128.
     put_head(w, GROUP_CONTEXT, number_size(group.region_id) + 2 + epoch_size + number_size(group.store_id))
@@ -143,7 +150,7 @@ cdef int put_group(Writer* w, RegionCommands group) except -1:
     put_number(w, GROUP_ANSWER_BYTES_MAX, group.answer_bytes_max)
     put_number(w, GROUP_MORE, group.more)
     put_number(w, GROUP_FOLLOWER, group.follower)
-    put_numbers(w, GROUP_PASSING, group.passing)
+    put_numbers(w, GROUP_PASSING, (group.rank,) if group.rank else group.passing)
     put_number(w, GROUP_TS_REACHED, group.ts_reached)
     put_numbers(w, GROUP_KEY_REGIONS, group.key_regions)
     return 0
@@ -155,7 +162,7 @@ cdef int put_reply(Writer* w, RegionReply reply) except -1:
     put_bytes(w, REPLY_RESULTS, reply.results)
     put_number(w, REPLY_COMMIT_TS, reply.commit_ts)
     put_number(w, REPLY_MORE, reply.more)
-    put_number(w, REPLY_READ_TS, reply.read_ts)
+    put_number(w, REPLY_RESUME_TS, reply.resume_ts)
     put_number(w, REPLY_WAITED_MS, reply.waited_ms)
     return 0
 
@@ -327,7 +334,9 @@ cdef RegionCommands read_group(Reader r):
     if group.write:
         group.seen_ts = group.read_ts
         group.read_ts = 0
-    if passing is not None:
+        if passing:
+            group.rank = min(passing)
+    elif passing is not None:
         group.passing = tuple(passing)
     if key_regions is not None:
         group.key_regions = tuple(key_regions)
@@ -350,8 +359,8 @@ cdef RegionReply read_reply(Reader r):
                 reply.commit_ts = field.value
             elif field.number == REPLY_MORE:
                 reply.more = field.value != 0
-            elif field.number == REPLY_READ_TS:
-                reply.read_ts = field.value
+            elif field.number == REPLY_RESUME_TS:
+                reply.resume_ts = field.value
             elif field.number == REPLY_WAITED_MS:
                 reply.waited_ms = field.value
     return reply

@@ -299,7 +299,7 @@ class Batcher:
             )
         if request.write:
             sender.seen_ts = reply.commit_ts
-        request.answer(packed, reply.read_ts != 0)
+        request.answer(packed, reply.resume_ts != 0)
 
     def _settle_without_effect(self, request: Request, again: Again) -> None:
         """Let the callers try again. One that has no time for that learns the cause."""

@@ -309,8 +309,8 @@ class Sender:
             request.answer_bytes_max = answer_bytes_max
         if read_ts:
             request.passing = tuple(self.resolver.passing(read_ts))
-        elif write and (rank := current_rank(self.resolver) if rank is None else rank):
-            request.passing = (rank,)
+        elif write:
+            request.rank = current_rank(self.resolver) if rank is None else rank
 
         # 3. Send it, through the store's throttle if the store is behind. A request that waits on purpose bypasses
         # the throttle, because its delay says nothing about the store's load.
@@ -321,7 +321,7 @@ class Sender:
             return await self._exchange(route, address, request, deadline, more=more, waits_s=waits_s)
         # Holding back a transaction that has locks or priority would only prolong the waits for it. A read that passes
         # locks may be the check of such a commit.
-        may_finish_commit = request.passing or (write and is_exempt(commands))
+        may_finish_commit = request.passing or request.rank or (write and is_exempt(commands))
         if may_finish_commit:
             with throttle.overtaken(len(commands)):
                 return await self._exchange(route, address, request, deadline, more=more)

@@ -99,7 +99,7 @@ class Reader:
                     needs_ts = True  # Values have expired since the region's time, at which the first answer was read.
                     return
                 try:
-                    results = results_of(packed, len(wanted), partial=reply.read_ts != 0)
+                    results = results_of(packed, len(wanted), partial=reply.resume_ts != 0)
                 except Again as again:
                     # A key is locked. The sender tries again, unless new locks keep overtaking this read.
                     follower = False  # only the leader can hurry the clean-up of a commit
@@ -112,7 +112,7 @@ class Reader:
                     if result is not None and not isinstance(result, bytes):
                         raise Corruption(f"a point read was answered with {type(result).__name__}")
                     values[position] = result
-                ts = reply.read_ts
+                ts = reply.resume_ts
                 done += len(results)
 
         await self._sender.everywhere([(key, None) for key in keys], read, deadline, read_ts=read_ts)

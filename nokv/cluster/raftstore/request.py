@@ -109,7 +109,7 @@ class KvRequest:
     write: ClassVar[bool] = False
     watches: ClassVar[bool] = False
     # Every answer carries these two numbers. `ReadRequest` makes the first a field, and `WriteRequest` the second.
-    go_on_ts = 0
+    resume_ts = 0
     waited_ms = 0
 
     request_id: int
@@ -145,7 +145,7 @@ class ReadRequest(KvRequest):
     """The writes that must be applied, or certain never to be applied, before this read runs."""
     missed: bool = False
     """True once it has met data that was not in memory. Its next attempt may wait for the disk, so it always ends."""
-    go_on_ts: int = 0
+    resume_ts: int = 0
     """If the answer is partial, the timestamp at which the client must read the rest."""
 
 

@@ -46,6 +46,10 @@ def assert_same(ours: Any, message: Any) -> None:
             assert_same(ours, value)
         elif field.name == "read_ts" and isinstance(message, kv_pb2.RegionCommands):
             assert (ours.read_ts, ours.seen_ts) == ((0, value) if message.write else (value, 0))
+        elif field.name == "read_ts":
+            assert ours.resume_ts == value
+        elif field.name == "passing":
+            assert (ours.passing, ours.rank) == (((), min(value, default=0)) if message.write else (tuple(value), 0))
         else:
             assert getattr(ours, field.name) == (tuple(value) if hasattr(value, "extend") else value), field.name
 
@@ -55,6 +59,9 @@ def test_both_codecs_read_what_the_other_writes(share: float) -> None:
     rng = random.Random(share)
     for _ in range(10):
         request = filled(kv_pb2.KvBatchRequest(), rng, share)
+        for group in request.groups:
+            if group.write and group.passing:
+                group.passing[:] = [group.passing[0] | 1]  # A write has only its rank there.
         groups, dropped = protowire.decode_request(request.SerializeToString())
         for ours, theirs in zip(groups, request.groups, strict=True):
             assert_same(ours, theirs)
@@ -87,11 +94,14 @@ def test_malformed_messages_are_refused(decode: Any, data: bytes) -> None:
         decode(data)
 
 
-@pytest.mark.parametrize(("write", "name"), [(True, "read_ts"), (False, "seen_ts")])
-def test_the_timestamp_of_the_other_kind_of_request_is_refused(write: bool, name: str) -> None:
+@pytest.mark.parametrize(
+    ("write", "name", "value"),
+    [(True, "read_ts", 5), (True, "passing", (5,)), (False, "seen_ts", 5), (False, "rank", 5)],
+)
+def test_a_field_of_the_other_kind_of_request_is_refused(write: bool, name: str, value: object) -> None:
     group = protowire.RegionCommands(b"")
     group.write = write
-    setattr(group, name, 5)
+    setattr(group, name, value)
     with pytest.raises(ValueError, match=name):
         protowire.encode_request([group])
 

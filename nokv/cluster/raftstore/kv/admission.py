@@ -109,7 +109,7 @@ class Admission:
             reply = tracer.submitted(message.region_id, reply)
         request: ReadRequest | WriteRequest | None = None
         try:
-            if message.write and message.passing and is_claim(message.commands):
+            if message.rank and is_claim(message.commands):
                 self._take_claim(message, reply, stream)
                 return
             peer = self._route(message)
@@ -434,7 +434,7 @@ def undecoded(message: RegionCommands, reply: Reply) -> KvRequest:
 
 
 def _rank_of(message: RegionCommands) -> int:
-    return min(message.passing, default=NO_RANK)
+    return message.rank or NO_RANK
 
 
 def _type_of_scans(reads: Sequence[ReadCommand]) -> type[ReadRequest]:

@@ -498,10 +498,10 @@ class ReadQueue:
             keys = cast("Sequence[bytes]", request.reads)
             values = reader.get_many(keys, ts, bytes_max=bytes_max, passing=request.passing, lifetimes=lifetimes)
             if len(values) < len(request.reads):  # The answer is full, and the client must ask for the other keys.
-                request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)  # 0 would mean the newest
-                self._timestamps.pin(request.go_on_ts)
+                request.resume_ts = request.read_ts or max(self._applier.state.max_ts, 1)  # 0 would mean the newest
+                self._timestamps.pin(request.resume_ts)
                 if self._reads_the_present(request):  # The timestamp is valid for this region, not for the cluster.
-                    self._continuations.append(_continuation(request.go_on_ts, keys, len(values)))
+                    self._continuations.append(_continuation(request.resume_ts, keys, len(values)))
             return pack_results(values)
         try:
             next(_run_commands(self._applier.view, reader, request, lifetimes))

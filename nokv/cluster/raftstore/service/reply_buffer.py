@@ -79,10 +79,10 @@ class ReplyBuffer:
                 refusal.error = error_to_pb(error).SerializeToString()
                 self._small.append(refusal)
             elif len(results) > PIECE_BYTES:  # The header goes with the last piece.
-                self._large.append((RegionReply(number, b"", commit_ts, request.go_on_ts), results, 0))
+                self._large.append((RegionReply(number, b"", commit_ts, request.resume_ts), results, 0))
                 self.unsent_bytes += len(results)
             else:
-                self._small.append(RegionReply(number, results, commit_ts, request.go_on_ts, request.waited_ms))
+                self._small.append(RegionReply(number, results, commit_ts, request.resume_ts, request.waited_ms))
                 self.unsent_bytes += len(results)
 
             # The last answer that the client waits for is sent at once. Others gather until `take` runs.

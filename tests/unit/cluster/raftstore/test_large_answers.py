@@ -49,7 +49,7 @@ async def values(db):
         patch.setattr("nokv.client.routing.sender.ANSWER_BYTES", 0)  # The store's own limit applies.
         with little_memory():
             reply, packed = await send(db, pack_gets([A] * TIMES), write=False)
-        assert reply.read_ts and unpack_results(packed) == [VALUE] * (ANSWER_BYTES_MAX // len(VALUE))
+        assert reply.resume_ts and unpack_results(packed) == [VALUE] * (ANSWER_BYTES_MAX // len(VALUE))
     scan = (A, A + b"\0", 0, 0)
     for commands in ([scan] * TIMES, [scan] + [A] * TIMES):
         await refused(db, "with a scan has at most", pack_reads(commands), write=False)
@@ -64,7 +64,7 @@ async def locks(db):
     with little_memory():
         reply, packed = await send(db, pack_gets([B] + [A] * TIMES), write=False)
     first, *others = unpack_results(packed)
-    assert reply.read_ts and first is None
+    assert reply.resume_ts and first is None
     assert [type(result) for result in others] == [KeyLocked] * (ANSWER_BYTES_MAX // len(VALUE))
     now = await db.timestamp()
     for step in (

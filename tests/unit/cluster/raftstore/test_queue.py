@@ -395,8 +395,8 @@ def test_a_large_answer_names_the_timestamp_for_its_rest(leader):
     whole, unlimited = leader.get(b"a", answer_bytes_max=1), leader.get(b"a", b"a")
     leader.settle()
     assert outcomes(part, at_ts, unlimited) == [[b"v"], [None, None], [b"v", b"v"]]
-    assert (part.go_on_ts, whole.go_on_ts, leader.kept) == (NOW + 101, 0, [NOW + 101])
-    rest = leader.get(b"a", read_ts=part.go_on_ts)  # it is in the span, but the region itself has chosen it
+    assert (part.resume_ts, whole.resume_ts, leader.kept) == (NOW + 101, 0, [NOW + 101])
+    rest = leader.get(b"a", read_ts=part.resume_ts)  # it is in the span, but the region itself has chosen it
     leader.settle()
     assert outcomes(rest) == [[b"v"]]
 

@@ -129,7 +129,7 @@ def test_many_values_come_in_parts_of_one_moment(tmp_path: Path) -> None:
         request, error, results = requests[0]
         assert error is None
         found += command.unpack_results(results)
-        ts = request.go_on_ts
+        ts = request.resume_ts
         parts += 1
         sim.put(dict.fromkeys(keys, b"newer"))
     assert parts > 1
