@@ -36,7 +36,7 @@ from nokv.api.arguments import (
 )
 from nokv.api.declare_method import async_declare
 from nokv.api.derived import DONE, MISSING, Change, Done
-from nokv.api.hidden import RECORDS_FAMILY
+from nokv.api.hidden import DECLARATIONS, RECORDS_FAMILY
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
@@ -660,9 +660,13 @@ class AsyncClient(AsyncWrites, AbsentMethods):
             raise NotSupported(f"declare() is not supported on {self.mode}, which has no families", hint="use typed()")
 
     async def _hidden_family(self) -> AsyncClusterFamily:
+        """Return the hidden family, which gets its own fence before it gets the first declaration."""
         check_write(self.backend)
         await self.backend.check_can_fence(self.backend.deadlines.deadline(None))
-        return await self.family(RECORDS_FAMILY, create=True)
+        hidden = await self.family(RECORDS_FAMILY, create=True)
+        if not await hidden.scan(prefix=DECLARATIONS, limit=1, values=False):
+            await self._announce(hidden, outlasts_readers=False)
+        return hidden
 
     async def _see_declarations(self) -> None:
         from nokv.client.declarations import Declarations

@@ -462,7 +462,9 @@ class Backend(ABC):
             await self.put_in_transaction(pairs[start:end], ttl_ms, deadline)
             start = end
 
-    async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+    async def put_in_transaction(
+        self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float, declared_ts: int = 0
+    ) -> None:
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
         clock = self.deadlines.now
         sorting_from_s = clock()
@@ -479,8 +481,9 @@ class Backend(ABC):
                     # This estimate of the cluster's time errs late, so that no value expires early.
                     now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
                     expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
+                commit = Commit(writes, expiries, hold, began_s, has_read=False, declared_ts=declared_ts)
                 try:
-                    await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
+                    await self.commit(commit, deadline)
                     return
                 except Conflict as error:
                     if self.renews_timeout(writes, conflicts=attempt):

@@ -448,13 +448,15 @@ class ClusterBackend(Backend):
             return False
         return await self._put_by_value([pair], 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline, declared_ts)
 
-    async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+    async def put_in_transaction(
+        self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float, declared_ts: int = 0
+    ) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
         if ttl_ms is None and is_small(pairs):
             writes = sorted(dict(pairs).items())  # The last value of a repeated key wins.
-            if await self._put_by_value(writes, ttl_ms=0, deadline=deadline):
+            if await self._put_by_value(writes, ttl_ms=0, deadline=deadline, declared_ts=declared_ts):
                 return
-        await super().put_in_transaction(pairs, ttl_ms, deadline)
+        await super().put_in_transaction(pairs, ttl_ms, deadline, declared_ts)
 
     async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float, declared_ts: int = 0) -> bool:
         """Try once to commit the pairs without a new timestamp. Return False after a conflict."""

@@ -31,8 +31,8 @@ FENCED_MARK = b"fenced"
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """The declarations at one timestamp, by the ids of their families. A withdrawn one is None, but has left its
-    fence."""
+    """The declarations at one timestamp, by the ids of their families. None stands for a family that has only a fence:
+    the hidden one, and one whose declaration was withdrawn."""
 
     timestamp: int = 0
     requested_s: float = -math.inf
@@ -96,6 +96,7 @@ class Declarations:
         stored = backend.scan(Scan(*hidden.bounds(DECLARATIONS, OWN_ROWS)), hold, backend.deadlines.left(deadline))
         rows = {hidden.unwrap(key): value async for key, value in stored}
         keepers = {ids[name]: keeper for name, keeper in load_keepers(rows.items()).items() if name in ids}
+        keepers[hidden.id] = None
         may_expire = frozenset(ids[name] for name in ids if rows.get(EXPIRY_MARKS + name.encode()) == FENCED_MARK)
         return Known(hold.timestamp, requested_s, hidden, frozenset(ids.values()), keepers, may_expire)
 
@@ -159,9 +160,9 @@ class Declarations:
         backend, hidden = self._backend, await self.hidden(deadline)
         assert hidden is not None  # The family is declared.
         mark = hidden.wrap(expiry_mark_key(space.name))
-        await backend.write([(mark, b"")], deadline)
+        await backend.put_in_transaction([(mark, b"")], None, deadline, self.known.timestamp)
         await backend.fence(space, deadline)
-        await backend.write([(mark, FENCED_MARK)], deadline)
+        await backend.put_in_transaction([(mark, FENCED_MARK)], None, deadline, self.known.timestamp)
         return await self.reload(deadline)
 
 

@@ -10,8 +10,9 @@ import pytest
 import nokv
 from nokv.api.hidden import RECORDS_FAMILY, expiry_mark_key
 from nokv.api.schema import procedures
+from nokv.api.schema.losses import rebuild_all
 from nokv.client.txn.keeping import RangeTooLarge
-from nokv.errors import Duplicate, SchemaMismatch
+from nokv.errors import Duplicate, NotFound, SchemaMismatch
 from tests.sim.cluster.records import LONG_TTL_MS, Item, declare_items
 from tests.sim.cluster.stage import Stage, play
 from tests.support.knobs import knobs
@@ -233,3 +234,22 @@ def test_work_that_outlasts_the_timeout_ends_beside_busy_writers(work):
 
     with knobs({"client.txn.keeping.READ_AT_ONCE": 5}):
         play(script)
+
+
+def test_the_hidden_family_is_fenced_by_the_first_declaration_and_by_a_recovery():
+    async def script(stage: Stage) -> None:
+        db, other = await stage.client(), await stage.client()
+        items = await declare_items(db, ["group"])
+        hidden, deadline = (await other.family(RECORDS_FAMILY))._space, other.backend.deadlines.deadline
+        write = [(hidden.wrap(b"z"), b"")]
+        with pytest.raises(NotFound, match="newest declaration"):
+            await other.backend.write(write, deadline(None))
+
+        before_ts = await other.timestamp()
+        await other.backend.put_in_transaction(write, None, deadline(None), before_ts)
+        await rebuild_all(other, lambda _line: None)
+        with pytest.raises(NotFound, match="newest declaration"):
+            await other.backend.put_in_transaction(write, None, deadline(None), before_ts)
+        assert await items.add(item(0)) == 1
+
+    play(script)

@@ -77,7 +77,8 @@ async def rebuild_all(db: Any, say: Say) -> None:
         await distrust(family, deletes_entries=False)
 
     # 2. A lost revision may have had indexes with the numbers that come next. So make the writers forget it first, and
-    # then delete all entries.
+    # then delete all entries. The hidden family may have lost its fence too.
+    await resolved(db._announce(hidden, outlasts_readers=False))
     for family in families:
         if family in await resolved(db.families()):
             await resolved(db._announce(await resolved(db.family(family)), outlasts_readers=False))

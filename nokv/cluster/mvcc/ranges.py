@@ -114,7 +114,7 @@ def decode_range(key: bytes, value: bytes) -> RangeRecord:
 def stale_declaration() -> NotFound:
     """Return the error for a write that a fence refuses. The wire has no field for a hint, so it is in the message."""
     return NotFound(
-        "the family is declared, and this client does not know its newest declaration; "
+        "the family is declared or holds declarations, and this client does not know its newest declaration; "
         "write to it with the Python client of release 0.11.0 or later"
     )
 

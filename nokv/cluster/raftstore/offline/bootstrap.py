@@ -10,6 +10,7 @@ This first state is the *seed*. Writing it *promotes* a standalone directory: it
 from collections.abc import Sequence
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
+from nokv.api.hidden import RECORDS_FAMILY
 from nokv.cluster.keyspace import CATALOG_KEY, HISTORY_KEY, Catalog, Keyspace, encode_catalog
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc import FAMILY_LOCK, FAMILY_WRITE, MVCC_FAMILIES
@@ -53,8 +54,8 @@ def write_seed_catalog(
 ) -> None:
     """Write the store's identity, the region, its apply state, and the named `families` that the cluster will serve.
 
-    `history` tells backups which directory the cluster continues. Declared families get a fence.
-    A repeated call keeps the families and the history of the first one.
+    `history` tells backups which directory the cluster continues. Declared families get a fence, and so does the
+    hidden one with them. A repeated call keeps the families and the history of the first one.
 
     Raises PreconditionFailed if the directory already belongs to another store or holds other regions.
     """
@@ -81,7 +82,8 @@ def write_seed_catalog(
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))
             key, record = promoted_record(families)
             batch.put(key, record, meta.family)
-            for name in declared_families(db, families):
+            declared = declared_families(db, families)
+            for name in [*declared, RECORDS_FAMILY] if declared else ():
                 fence = fence_record(Keyspace(name, db.family(name).id).bounds(b"", b""), SEED_TS)
                 batch.put(fence.key, encode_range(fence), db.family(FAMILY_LOCK))
 

@@ -203,10 +203,11 @@ def test_a_promotion_fences_the_declared_families_and_can_be_rolled_back(tmp_pat
         prefixes = [Keyspace(name, db.family(name, create=True).id).prefix for name in names]
         declarations = db.family("nokv:records", create=True)
         declarations.put_many({b"d" + name.encode(): b"{}" for name in [*names[:3], "left behind"]})
+        fenced = [*prefixes[:3], Keyspace(declarations.name, declarations.id).prefix]
         for _ in range(2):
             bootstrap.write_seed_catalog(db, region, 1, names)
         bootstrap.init_raft_seed(db, region)
-        assert RegionView(db).ranges.fenced == dict.fromkeys(prefixes[:3], bootstrap.SEED_TS)
+        assert RegionView(db).ranges.fenced == dict.fromkeys(fenced, bootstrap.SEED_TS)
         assert rollback.changed_since_seed(db, 1, peer) == ""
         rollback.forget_store(db)
         assert [db.family(name).count() for name in MVCC_FAMILIES] == [0, 0, 0]
