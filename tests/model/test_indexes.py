@@ -15,7 +15,7 @@ from nokv.admin.promotion.init import init
 from nokv.admin.promotion.rollback import rollback
 from nokv.api.schema.checking import check_indexes
 from nokv.api.schema.driving import finish
-from nokv.api.schema.procedures import drop_index, read_declaration, rebuild_indexes
+from nokv.api.schema.procedures import drop_index, read_declaration, rebuild_index
 from nokv.backup.create import create_from_database
 from nokv.backup.restore import restore
 from nokv.backup.transfer.directory import DirectoryRows
@@ -314,7 +314,7 @@ class Model:
                 if kept and rng.random() < 0.2:
                     finish(drop_index(db, "items", rng.choice(kept)))
                 elif kept and rng.random() < 0.2:
-                    finish(rebuild_indexes(db, "items", rng.choice(kept)))
+                    finish(rebuild_index(db, "items", rng.choice(kept)))
                 else:
                     db.declare("items", key="id", value=Item, indexes={name: INDEXES[name] for name in names})
                     assert set(names) <= set(self.indexes("ready"))

@@ -83,18 +83,34 @@ def with_state(declaration: Declaration, indexes: Iterable[StoredIndex], state: 
 def with_index(declaration: Declaration, definition: Definition) -> Declaration:
     """Return a declaration with a further index, which has yet to be built."""
     index_places(Paths(declaration.schema), definition)
-    if len(declaration.indexes_in(State.BUILDING, State.READY)) >= INDEXES_MAX:
+    if len({*declaration.definitions(), definition}) > INDEXES_MAX:
         raise UsageError(f"a family has at most {INDEXES_MAX} indexes", hint="drop_index makes room")
     index = StoredIndex(definition, declaration.next_number, State.BUILDING)
     return replace(declaration, indexes=(*declaration.indexes, index), next_number=index.number + 1)
 
 
-def rebuilt(declaration: Declaration, indexes: Collection[StoredIndex]) -> Declaration:
-    """Return a declaration in which new indexes take the places of these."""
-    declaration = with_state(declaration, indexes, State.DROPPED)
-    for index in indexes:
-        declaration = with_index(declaration, index.definition)
+def without_index(declaration: Declaration, definition: Definition) -> Declaration:
+    """Return a declaration in which an index is dropped, with its successor if it has one."""
+    return with_state(
+        declaration, [each for each in declaration.indexes if each.definition == definition], State.DROPPED
+    )
+
+
+def with_successors(declaration: Declaration, definitions: Iterable[Definition]) -> Declaration:
+    """Return a declaration in which each of these indexes is being built. A complete one stays beside its successor."""
+    building = {index.definition for index in declaration.indexes_in(State.BUILDING)}
+    for definition in definitions:
+        if definition not in building:
+            declaration = with_index(declaration, definition)
     return declaration
+
+
+def completed(declaration: Declaration) -> Declaration:
+    """Return a declaration whose adoption and builds have ended. Successors take the places of their indexes."""
+    built = declaration.indexes_in(State.BUILDING)
+    for index in built:
+        declaration = without_index(declaration, index.definition)
+    return revised(replace(with_state(declaration, built, State.READY), phase=Phase.DECLARED))
 
 
 def given_up(declaration: Declaration) -> Declaration:
@@ -143,9 +159,9 @@ def _upgraded(stored: Declaration, wanted: Wanted) -> Declaration:
 
     # The indexes of other programs stay if their fields do.
     own_names = {definition.name for definition in wanted.indexes}
-    for index in stored.indexes_in(State.BUILDING, State.READY):
-        if index.definition.name not in own_names and _can_index(found.schema, index.definition):
-            found = with_index(found, index.definition)
+    for definition in stored.definitions():
+        if definition.name not in own_names and _can_index(found.schema, definition):
+            found = with_index(found, definition)
     return found
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nokv.api.hidden import DECLARATIONS, RECORDS_FAMILY, declaration_key, entries_range
-from nokv.api.schema.changes import rebuilt, revised
+from nokv.api.schema.changes import revised, with_state, with_successors
 from nokv.api.schema.codec import decode_declaration, encode_declaration
 from nokv.api.schema.driving import listed, resolved, run
 from nokv.api.schema.model import State
@@ -22,7 +22,8 @@ type Say = Callable[[str], object]
 def distrusted(data: bytes, family: str) -> bytes:
     """Return a stored declaration in which all indexes have yet to be built. Raise what `decode_declaration` raises."""
     declaration = decode_declaration(data, family)
-    return encode_declaration(revised(rebuilt(declaration, declaration.indexes_in(State.BUILDING, State.READY))))
+    emptied = with_state(declaration, declaration.indexes, State.DROPPED)
+    return encode_declaration(revised(with_successors(emptied, declaration.definitions())))
 
 
 async def build_again(db: Any, family: str, say: Say) -> None:
@@ -36,7 +37,7 @@ async def build_again(db: Any, family: str, say: Say) -> None:
     if declaration.outdated:
         say(f"the family {family!r} is being upgraded; after that: {shlex.join(['nokv', 'check', '--family', family])}")
         return
-    definitions = [index.definition for index in declaration.indexes_in(State.BUILDING, State.READY)]
+    definitions = declaration.definitions()
     try:
         await finish_work(db, family)
     except (Duplicate, SchemaMismatch) as error:  # That has ended all builds, so find those that are possible.

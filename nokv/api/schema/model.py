@@ -211,8 +211,12 @@ class Declaration:
     def indexes_in(self, *states: State) -> list[StoredIndex]:
         return [index for index in self.indexes if index.state in states]
 
+    def definitions(self) -> list[Definition]:
+        """Return the definition of each index that has not been dropped, once."""
+        return list(dict.fromkeys(index.definition for index in self.indexes_in(State.BUILDING, State.READY)))
+
     def index_named(self, name: str) -> StoredIndex | None:
-        """Return the index with this name, unless it has been dropped."""
+        """Return the index with this name, unless it has been dropped. During a rebuild, that is the complete one."""
         found = (index for index in self.indexes_in(State.BUILDING, State.READY) if index.definition.name == name)
         return next(found, None)
 

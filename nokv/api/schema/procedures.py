@@ -23,7 +23,17 @@ from typing import Any
 from nokv._ext.typed.entries import Changes, IndexPlan, Keeper
 from nokv.api.encodings import Note
 from nokv.api.hidden import RECORDS_FAMILY, declaration_key, expiry_mark_key, index_prefix, own_prefix
-from nokv.api.schema.changes import Wanted, declared, given_up, rebuilt, revised, serves, with_index, with_state
+from nokv.api.schema.changes import (
+    Wanted,
+    completed,
+    declared,
+    given_up,
+    revised,
+    serves,
+    with_index,
+    with_successors,
+    without_index,
+)
 from nokv.api.schema.codec import decode_declaration, encode_declaration
 from nokv.api.schema.driving import listed, resolved, run
 from nokv.api.schema.keepers import keeper_for, keeper_to_read
@@ -98,20 +108,25 @@ async def drop_index(db: Any, family: str, name: str) -> None:
     """Remove an index with all its entries. Raise NotFound if there is none of this name."""
 
     def change(stored: Declaration) -> Declaration:
-        return revised(with_state(stored, [_index(stored, family, name)], State.DROPPED))
+        return revised(without_index(stored, _index(stored, family, name).definition))
 
     with _ignoring_other_duplicates([]):
         await _change(db, family, change)
 
 
-async def rebuild_indexes(db: Any, family: str, name: str | None = None, progress: Progress | None = None) -> None:
-    """Build one index again from the records, or all of them. They do not answer meanwhile."""
+async def rebuild_index(db: Any, family: str, name: str, progress: Progress | None = None) -> None:
+    """Build a successor of an index from the records, or finish one. The index stays until that is complete."""
+    replaced: set[StoredIndex] = set()
 
     def change(stored: Declaration) -> Declaration:
-        indexes = stored.indexes_in(State.BUILDING, State.READY) if name is None else [_index(stored, family, name)]
-        return revised(rebuilt(stored, indexes))
+        replaced.update(stored.indexes_in(State.READY))
+        following = with_successors(stored, [_index(stored, family, name).definition])
+        return stored if following is stored else revised(following)
 
-    await _change(db, family, change, progress)
+    while True:  # The failure of another process's index ends this build too.
+        with _ignoring_other_duplicates([name]):
+            if _index(await _change(db, family, change, progress), family, name) not in replaced:
+                return
 
 
 @contextmanager
@@ -142,7 +157,7 @@ def _index(declaration: Declaration, family: str, name: str) -> StoredIndex:
 
 
 def no_such_index(declaration: Declaration, family: str, name: str) -> NotFound:
-    names = [index.definition.name for index in declaration.indexes_in(State.BUILDING, State.READY)]
+    names = [definition.name for definition in declaration.definitions()]
     return NotFound(
         f"the family {family!r} has no index {name!r}", hint=f"its indexes are: {', '.join(names) or 'none'}"
     )
@@ -373,8 +388,9 @@ class _Work:
                     raise
                 found = given_up(stored)
                 failure = _Failure(_not_adopted(error) if type(error) is UsageError else error)
-                if isinstance(error, Duplicate) and (failed := stored.index_named(error.index or "")) is not None:
-                    self._duplicates_seen[failed.number] = failure
+                for index in stored.indexes_in(State.BUILDING):
+                    if isinstance(error, Duplicate) and index.definition.name == error.index:
+                        self._duplicates_seen[index.number] = failure
         else:
             return stored, True, None
         self._write(txn, found)
@@ -398,8 +414,7 @@ class _Work:
         meanwhile."""
         rows, expiries = await self._rows(txn, declaration.cursor, None)
         if not rows:
-            ready = with_state(declaration, declaration.indexes_in(State.BUILDING), State.READY)
-            return revised(replace(ready, phase=Phase.DECLARED))
+            return completed(declaration)
         keeper = self._keeper_of(declaration)
         plans = [plan for plan in keeper.indexes if not plan.is_ready]
         if plans and any(expiries) and not self._is_mark_announced:

@@ -362,7 +362,7 @@ class RecordsClient(SimClient):
                 await db.declare("scores", key=int, value=int, indexes=INDEXES["scores"])
             else:
                 with suppress(NotFound):
-                    change = procedures.drop_index if choice < 0.9 else procedures.rebuild_indexes
+                    change = procedures.drop_index if choice < 0.9 else procedures.rebuild_index
                     await change(db, "items", name)
         except Duplicate:
             self.told.seen["failed_builds"] += 1

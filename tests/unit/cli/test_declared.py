@@ -311,6 +311,31 @@ def test_describe_shows_unfinished_work_and_what_continues_it(monkeypatch):
 
 
 @pytest.mark.usefixtures("data")
+def test_an_index_answers_and_stays_unique_beside_an_interrupted_rebuild(monkeypatch):
+    def interrupt(_line, _label, done, *_, **__):
+        if done:
+            raise KeyboardInterrupt
+
+    def described():
+        return json.loads(ok("describe", "issues", "--json", *AT))["families"][0]
+
+    monkeypatch.setattr(procedures, "STEP_ROWS_MAX", 4)
+    with monkeypatch.context() as patch:
+        patch.setattr("nokv.cli.progress.ProgressLine.update", interrupt)
+        for records_done in (4, 8):
+            assert "nokv index rebuild issues title" in refusal("index", "rebuild", "issues", "title", *AT, code=130)
+            assert described()["unfinished"]["records_done"] == records_done
+    assert ok("count", "--index", "title", *ISSUES) == "12\n"
+    assert "unique index 'title'" in refusal("patch", 1, "title=issue 11", *ISSUES, code=4)
+    ok("patch", 1, "title=new", *ISSUES)
+    ok(*shlex.split(described()["unfinished"]["next"])[1:], *AT)
+    assert sorted((row["name"], row["state"]) for row in described()["indexes"]) == [
+        (name, "ready") for name in sorted(INDEXES)
+    ]
+    assert ok("check", *AT).endswith("agree\n")
+
+
+@pytest.mark.usefixtures("data")
 def test_check_names_the_repairs_in_the_order_in_which_they_work():
     with nokv.open("data") as db:
         finish(write_as_is(db, {1: None, 3: {"points": "many"}, 5: {"title": "issue 7"}}))
@@ -321,11 +346,13 @@ def test_check_names_the_repairs_in_the_order_in_which_they_work():
     repairs = [line for line in failed.stdout.splitlines() if line.startswith("to repair")]
     assert failed.returncode == 6 and "nokv patch" in repairs[0] and "one of the two" in repairs[1]
 
-    # A rebuild that comes too early loses one index, and says how to get it back.
+    # A rebuild that comes too early leaves the index as it was.
     ok("patch", 3, "points=2", *ISSUES)
     hint = refusal("index", "rebuild", *AT, code=4).partition("and then: nokv ")[2]
+    assert hint.split() == ["index", "rebuild", "issues", "title"]
+    assert ok("count", "--index", "title", *ISSUES) == "12\n"
     ok("del", 5, *ISSUES)
-    ok(*shlex.split(hint), *AT)
+    ok("index", "rebuild", *AT)
     assert ok("check", *AT).endswith("agree\n") and ok("count", "--index", "title", *ISSUES) == "10\n"
     with nokv.open("data"):
         assert "--indexes" in refusal("check", *AT, code=4)

@@ -7,7 +7,7 @@ from nokv._ext.typed.rows import encode_int
 from nokv.api.hidden import RECORDS_FAMILY, index_prefix
 from nokv.api.schema import checking
 from nokv.api.schema.checking import check_indexes
-from nokv.api.schema.procedures import read_declaration, rebuild_indexes
+from nokv.api.schema.procedures import read_declaration, rebuild_index
 from tests.unit.records.issues import declare_issues, issue, resolved, write_as_is
 
 HOUR = timedelta(hours=1)
@@ -39,7 +39,8 @@ async def test_each_kind_of_fault_is_found_and_its_remedy_repairs_it(db):
 
     await resolved(issues.delete(3))
     await resolved(issues.delete(5))
-    await rebuild_indexes(db, "issues")
+    for name in indexes:
+        await rebuild_index(db, "issues", name)
     assert await check_indexes(db, "issues") == []
 
 

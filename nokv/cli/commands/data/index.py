@@ -10,7 +10,7 @@ import click
 from nokv.api.losses import replace_hint
 from nokv.api.schema import procedures
 from nokv.api.schema.driving import finish
-from nokv.api.schema.model import Definition, State
+from nokv.api.schema.model import Declaration, Definition, State
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
 from nokv.cli.progress import ProgressLine
@@ -90,24 +90,27 @@ def drop(family: str, index_name: str, target: Target, timeout_s: float, output:
 def rebuild(family: str | None, index_name: str | None, target: Target, timeout_s: float, output: str) -> None:
     """Build the index NAME of FAMILY again from the records, or all of FAMILY, or those of every family.
 
-    Indexes are built one after the other, and each answers no query meanwhile. Writers go on.
+    Indexes are built one after the other. Each goes on answering until its successor is complete, and stays if the
+    build fails. After an interruption, rebuilding that index continues its build.
     """
     rebuilt = []
     with open_data(target, write=True, timeout_s=timeout_s) as store:
         for name in declared_families(store) if family is None else [family]:
             selection = Selection(store, name)
             types = selection.declared("index rebuild")
-            definitions = [each.definition for each in types.declaration.indexes_in(State.BUILDING, State.READY)]
+            definitions = types.declaration.definitions()
             for definition in definitions if index_name is None else [types.index(index_name).definition]:
                 with _building(target, selection, definition, timeout_s) as progress:
-                    finish(procedures.rebuild_indexes(store, name, definition.name, progress))
+                    finish(procedures.rebuild_index(store, name, definition.name, progress))
                 rebuilt.append({"family": name, "index": definition.name})
     text = "\n".join(f"rebuilt the index {row['index']} of {row['family']}" for row in rebuilt)
     emit("index-rebuild", {"indexes": rebuilt}, output, lambda _: text or "there is no index")
 
 
-def add_command(family: str, definition: Definition) -> str:
-    """Return the command that builds an index, or continues its build."""
+def build_command(family: str, declaration: Declaration, definition: Definition) -> str:
+    """Return the command that builds an index or its successor, or continues that build."""
+    if any(each.definition == definition for each in declaration.indexes_in(State.READY)):
+        return shlex.join(["nokv", "index", "rebuild", family, definition.name])
     options = ["--unique"] * definition.unique + ["--casefold"] * definition.casefold
     return shlex.join(["nokv", "index", "add", family, definition.name, *definition.fields, *options])
 
@@ -119,7 +122,7 @@ def _building(
     """Show the progress of one build. If it fails or is interrupted, name the command that completes the index."""
     store: Any = selection.store
     family = str(selection.family)
-    command = add_command(family, definition)
+    command = build_command(family, selection.declared("index").declaration, definition)
     try:
         with ProgressLine() as line:
             total = expected_keys(target, selection, {}, timeout_s) if line.shown else 0
@@ -128,8 +131,11 @@ def _building(
             yield lambda done: line.update(label, done, total, unit="records")
     except (Duplicate, SchemaMismatch) as error:
         declaration = finish(procedures.read_declaration(store, family))
-        if declaration is not None and not declaration.outdated and declaration.index_named(definition.name) is None:
-            replace_hint(error, f"{family} is now without this index; correct the records, and then: {command}")
+        if declaration is not None and not declaration.outdated:
+            outcome = (
+                "keeps the index as it was" if definition in declaration.definitions() else "is without this index"
+            )
+            replace_hint(error, f"{family} {outcome}; correct the records, and then: {command}")
         raise
     except KeyboardInterrupt as stop:
         stop.add_note(f"to continue the build: {command}")

@@ -9,7 +9,7 @@ import click
 from nokv.api.hidden import index_prefix
 from nokv.api.literal import printable
 from nokv.api.schema.model import Declaration, Field, Phase, State
-from nokv.cli.commands.data.index import add_command
+from nokv.cli.commands.data.index import build_command
 from nokv.cli.commands.data.space import ESTIMATED, aligned, exact_option, usage_cells
 from nokv.cli.confirm import dry_run_option
 from nokv.cli.declared import DeclaredTypes
@@ -76,7 +76,7 @@ def _unfinished(family: str, declaration: Declaration) -> Row | None:
         work, what, next_step = "adoption", "the check of the existing records", "start the program that declares it"
     elif building := declaration.indexes_in(State.BUILDING):
         work, what = "build", f"the build of {', '.join(index.definition.name for index in building)}"
-        next_step = add_command(family, building[0].definition)
+        next_step = build_command(family, declaration, building[0].definition)
     else:
         return None
     return {"work": work, "description": what, "records_done": declaration.done, "next": next_step}
