@@ -178,7 +178,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "txn": (".data.txn:txn", "Run several reads and writes as one transaction."),
     },
     "Move data": {
-        "import": (".data.transfer:import_", "Load JSON Lines, CSV, LevelDB or RocksDB."),
+        "import": (".data.importing.command:import_", "Load JSON Lines, CSV, LevelDB or RocksDB."),
         "export": (".data.export:export", "Write keys and values as JSON Lines or CSV."),
         "copy": (".data.copy:copy", "Copy between directories, clusters, etcd and TiKV."),
         "backup": (".data.backup:backup", "Create, verify, restore and prune backups."),

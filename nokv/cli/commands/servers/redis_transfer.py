@@ -24,7 +24,7 @@ import click
 
 from nokv.backup.opening import open_directory, require_readable
 from nokv.backup.transfer.destination import check_format, writing
-from nokv.cli.commands.data.transfer import reading
+from nokv.cli.commands.data.importing.sources import reading
 from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option
