@@ -1,57 +1,70 @@
 """Finds the rows of an import that a unique index would refuse, before any of them is stored."""
 
+import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
+import nokv
 from nokv._ext.typed.entries import Changes, IndexPlan, Keeper
 from nokv._ext.typed.parts import leading_parts
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.api.schema.driving import resolved
 from nokv.api.types import Row
-from nokv.backup.transfer.bulk import BulkRows
+from nokv.backup.transfer.bulk import BulkRows, pages_of
 from nokv.backup.transfer.repeats import RepeatedKeys
 from nokv.backup.transfer.spool import Spool
 from nokv.errors import Duplicate
-
-OWNERS_MAX = 10_000
-"""Beyond this many stored records whose unique values the file has, only the commit finds a further duplicate."""
 
 
 def with_unique_values(
     batches: Iterable[list[Row]], keeper: Keeper, name: str, target: BulkRows
 ) -> Iterator[list[Row]]:
     """Yield batches whose keys are distinct. Raise Duplicate if a row has the unique values of another row, or of a
-    record in `target` that the file does not replace."""
+    record in `target` that is still there when the row is stored. The rows of one page are stored together."""
     plans = [plan for plan in keeper.indexes if plan.is_unique]
-    if not plans:
-        yield from batches
-        return
-    has_records = target.has_keys()
-    taken: dict[bytes, tuple[bytes, bytes]] = {}  # for a stored record, an entry of it and the key of the row with that
-    with closing(RepeatedKeys()) as repeats, closing(Spool(None, optional=False)) as keys:
-        for batch in batches:
-            claims = _claims(batch, keeper, plans)
+    with closing(RepeatedKeys()) as repeats, _scratch_store() if target.has_keys() else nullcontext() as replaced:
+        for page in (page for batch in batches for page in pages_of(batch)):
+            claims = _claims(page, keeper, plans)
             repeats.add(list(claims))
             if repeats.example is not None:
                 break
-            if has_records:
-                keys.add([(key, b"", None) for key, _value, _expiry in batch])
+            if replaced is not None:
+                replaced.put_many([(key, b"") for key, _value, _expiry in page])
                 owners = target.call(partial(_owners, list(claims)))
                 for (entry, key), owner in zip(claims.items(), owners, strict=True):
-                    if owner not in (None, key) and len(taken) < OWNERS_MAX:
-                        taken.setdefault(owner, (entry, key))
-            yield batch
+                    if owner is not None and owner != key and owner not in replaced:
+                        who = f"the row {keeper.shown_key(key)} and the stored record {keeper.shown_key(owner)} have"
+                        raise _duplicate(f"{name}: {who}", entry, plans, ", or change that record in an earlier row")
+            yield page
         repeats.finish()
         if repeats.example is not None:
             raise _duplicate(f"{name}: several rows have", repeats.example, plans)
-        for batch in keys.batches() if taken else ():
-            for key, _value, _expiry in batch:
-                taken.pop(key, None)
-    for owner, (entry, key) in taken.items():
-        who = f"{name}: the row {keeper.shown_key(key)} and the stored record {keeper.shown_key(owner)} have"
-        raise _duplicate(who, entry, plans)
+
+
+def last_rows(batches: Iterable[list[Row]]) -> Iterator[list[Row]]:
+    """Yield only the last row of each key, in their order. An earlier one may have another key's unique value."""
+    with closing(Spool(None, optional=False)) as spool, _scratch_store() as last_places:
+        for number, batch in enumerate(batches):
+            spool.add(batch)
+            last_places.put_many(_places(number, batch))
+        for number, batch in enumerate(spool.batches()):
+            places = _places(number, batch)
+            lasts = last_places.get_many([key for key, _place in places])
+            yield [row for row, (_key, place), last in zip(batch, places, lasts, strict=True) if place == last]
+
+
+def _places(number: int, batch: list[Row]) -> list[tuple[bytes, bytes]]:
+    """Return the key of each row of the batch with this number, and a name for the row's place in the import."""
+    return [(key, b"%d.%d" % (number, position)) for position, (key, _value, _expiry) in enumerate(batch)]
+
+
+@contextmanager
+def _scratch_store() -> Iterator[nokv.DB]:
+    """Provide an empty database in the temporary folder, because the keys of an import may not fit into memory."""
+    with tempfile.TemporaryDirectory(prefix="nokv-import-") as folder, nokv.open(folder, durability="process") as db:
+        yield db
 
 
 def _claims(batch: list[Row], keeper: Keeper, plans: list[IndexPlan]) -> dict[bytes, bytes]:
@@ -69,8 +82,8 @@ async def _owners(entries: list[bytes], db: Any) -> Any:
     return await resolved(hidden.get_many(entries))
 
 
-def _duplicate(who: str, entry: bytes, plans: list[IndexPlan]) -> Duplicate:
+def _duplicate(who: str, entry: bytes, plans: list[IndexPlan], other_way: str = "") -> Duplicate:
     plan = next(plan for plan in plans if entry.startswith(plan.prefix))
     values = ", ".join(repr(part) for part, _end in leading_parts(entry.removeprefix(plan.prefix)))
     problem = f"{who} the same values in the unique index {plan.name!r}: {values:.200}"
-    return Duplicate(problem, index=plan.name, hint=f"make them differ in {plan.definition}")
+    return Duplicate(problem, index=plan.name, hint=f"make them differ in {plan.definition}{other_way}")

@@ -204,6 +204,31 @@ def test_the_unique_value_of_a_stored_record_stores_nothing_unless_it_is_replace
     assert [record.title for record in stored(place)] == ["ISSUE 9", "A"] and not place.faults()
 
 
+def titled(*rows):
+    return HEADER + "".join(f"\n{number},web,{title},2026-01-02" for number, title in rows)
+
+
+def test_a_value_that_moves_to_an_earlier_page_stores_nothing(place, load, capsys, monkeypatch):
+    assert load(titled((1, "A"), (2, "B"))) == load(titled((1, "B"), (2, "A"))) == 0
+    before = stored(place)
+    monkeypatch.setattr(reading, "BATCH_CHARACTERS", 10)
+    assert load(titled((3, "C"), (1, "A"), (4, "D"), (2, "E"))) == 4
+    assert "change that record in an earlier row" in capsys.readouterr().err and stored(place) == before
+    assert load(titled((2, "E"), (3, "C"), (1, "A"))) == 0 and not place.faults()
+
+
+def test_keep_last_stores_all_last_rows_or_nothing(place, load, capsys, monkeypatch):
+    monkeypatch.setattr(reading, "BATCH_CHARACTERS", 10)
+    assert load(titled((1, "A"), (2, "B"), (3, "A")), "--keep-last") == 4
+    assert load(titled((1, "A"), (2, "B"), ("x", "C")), "--keep-last") == 2
+    assert not stored(place)
+    for _ in range(2):
+        assert load(titled((1, "A"), (2, "A"), (3, "C"), (1, "B")), "--keep-last", "--json") == 0
+        report = json.loads(capsys.readouterr().out)
+        assert (report["rows"], report["keys"]) == (4, 3)
+        assert [record.title for record in stored(place)] == ["B", "A", "C"] and not place.faults()
+
+
 def test_options_name_and_drop_columns(place, load):
     assert load("1,x,web,Issue 1,2026-01-02\n", "--columns", "id,-,project,title,updated") == 0
     assert load(f"{HEADER},colour\n2,web,Issue 2,2026-01-03,red\n", "--drop-fields", "--key-column", "id:int") == 0

@@ -9,23 +9,11 @@ import click
 
 from nokv.api.literal import format_literal
 from nokv.backup.transfer.foreign import open_foreign
-from nokv.backup.transfer.partitions import (
-    TYPES,
-)
+from nokv.backup.transfer.partitions import TYPES
 from nokv.backup.transfer.repeats import RepeatedKeys
-from nokv.backup.transfer.rows import (
-    CELL_CHARACTERS_MAX,
-    COLUMNS,
-    KIND_NAMES,
-    SKIPPED,
-    Layout,
-)
+from nokv.backup.transfer.rows import CELL_CHARACTERS_MAX, COLUMNS, KIND_NAMES, SKIPPED, Layout
 from nokv.cli.commands.data.importing.loading import import_file, import_pairs, key_text, noting
-from nokv.cli.commands.data.importing.sources import (
-    Source,
-    check_source,
-    stores_objects,
-)
+from nokv.cli.commands.data.importing.sources import Source, check_source, stores_objects
 from nokv.cli.commands.data.importing.targets import DryRun, existing_folder, keeper_at, open_destination
 from nokv.cli.confirm import confirm_option, dry_run_option
 from nokv.cli.output import counted, emit, note, output_option
@@ -214,9 +202,9 @@ def import_(
     character (= + - @), which reverses the escaping of `nokv export`.
 
     The whole file is checked first. A bad row, a repeated key or a field that would not be stored stops the import
-    before anything is written. With --keep-last, rows are instead stored as they are read. They are durable when the
-    command returns, and importing the same file again is harmless. A directory or a column family that does not exist
-    is created.
+    before anything is written. With --keep-last, rows are instead stored as they are read, unless the family is
+    declared. They are durable when the command returns, and importing the same file again is harmless. A directory or a
+    column family that does not exist is created.
     """
     # 1. Check the options and the source, before anything is created.
     foreign_options = {"leveldb": from_leveldb, "rocksdb": from_rocksdb}

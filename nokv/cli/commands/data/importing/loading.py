@@ -13,10 +13,7 @@ from nokv.backup.transfer.bulk import BulkRows, pages_of
 from nokv.backup.transfer.key_columns import KeyColumns
 from nokv.backup.transfer.odd_rows import OddRows
 from nokv.backup.transfer.repeats import RepeatedKeys
-from nokv.backup.transfer.rows import (
-    Layout,
-    Row,
-)
+from nokv.backup.transfer.rows import Layout, Row
 from nokv.backup.transfer.spool import Spool
 from nokv.cli.commands.data.importing.sources import Extent, Source, file_batches, open_source, stores_objects, warn
 from nokv.cli.commands.data.importing.targets import DryRun
@@ -44,12 +41,9 @@ def import_file(db: BulkRows | DryRun, source: Source, repeats: RepeatedKeys, wo
                     if _guesses_header(layout):
                         batches = _with_header_checked(batches, odd_rows, file)
                 batches = _with_keys_counted(batches, repeats, source)
-                if source.keeper is not None and not source.keep_last:
-                    from nokv.backup.transfer.unique_values import with_unique_values
-
-                    stored = db.opened_rows() if isinstance(db, DryRun) else db
-                    batches = with_unique_values(batches, source.keeper, file, stored)
-                if source.keep_last or loader.is_dry_run:
+                if source.has_unique_index:
+                    batches = _with_values_checked(batches, source, db)
+                if (source.keep_last and source.keeper is None) or loader.is_dry_run:
                     loader.store(batches, extent)
                 else:
                     _check_then_store(loader, batches, source, extent, workdir)
@@ -65,7 +59,7 @@ def import_file(db: BulkRows | DryRun, source: Source, repeats: RepeatedKeys, wo
         warn(warning)
     if loader.expired:
         warn(f"{counted(loader.expired, 'row')} had expired already, so reads do not find them")
-    return loader.rows, kind
+    return loader.rows + repeats.count * source.skips_replaced_rows, kind
 
 
 def import_pairs(db: BulkRows | DryRun, pairs: Iterable[tuple[bytes, bytes]]) -> int:
@@ -139,7 +133,7 @@ def _check_then_store(
 ) -> None:
     """Read all `batches`, which raises the error of any bad row, and only then store them."""
     # The rows wait on the disk that is meant for the data. A pipe cannot be read again, so all of its rows must.
-    can_read_again = source.folder is not None or extent.size is not None
+    can_read_again = (source.folder is not None or extent.size is not None) and not source.skips_replaced_rows
     with closing(Spool(workdir, optional=can_read_again)) as spool:
         checked = 0
         with ProgressLine() as line:
@@ -147,7 +141,8 @@ def _check_then_store(
                 try:
                     spool.add(batch)
                 except OSError as error:
-                    error.add_note(f"the rows of a pipe wait in {workdir or 'TMPDIR'}, unless --keep-last is given")
+                    other_way = ", unless --keep-last is given" * (source.keeper is None)
+                    error.add_note(f"the rows wait in {workdir or 'TMPDIR'} until all are checked{other_way}")
                     raise
                 checked += len(batch)
                 extent.show(line, "checked", checked)
@@ -181,6 +176,16 @@ def _with_keys_counted(batches: Iterable[list[Row]], repeats: RepeatedKeys, sour
         yield batch
     repeats.finish()
     check()
+
+
+def _with_values_checked(batches: Iterable[list[Row]], source: Source, db: BulkRows | DryRun) -> Iterator[list[Row]]:
+    """Yield the rows to store. Raise Duplicate if a unique index would refuse one of them."""
+    from nokv.backup.transfer.unique_values import last_rows, with_unique_values
+
+    assert source.keeper is not None
+    stored = db.opened_rows() if isinstance(db, DryRun) else db
+    kept = last_rows(batches) if source.skips_replaced_rows else batches
+    return with_unique_values(kept, source.keeper, source.path, stored)
 
 
 def _guesses_header(layout: Layout) -> bool:

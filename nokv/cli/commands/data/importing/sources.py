@@ -12,20 +12,8 @@ from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 from nokv.backup.transfer.destination import promised_format
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
 from nokv.backup.transfer.foreign import foreign_kind
-from nokv.backup.transfer.partitions import (
-    PARQUET_MAGIC,
-    Folder,
-    is_parquet,
-    list_folder,
-    refuse_part_of_logged_table,
-)
-from nokv.backup.transfer.rows import (
-    KIND_NAMES,
-    Layout,
-    Row,
-    kind_of,
-    read_batches,
-)
+from nokv.backup.transfer.partitions import PARQUET_MAGIC, Folder, is_parquet, list_folder, refuse_part_of_logged_table
+from nokv.backup.transfer.rows import KIND_NAMES, Layout, Row, kind_of, read_batches
 from nokv.cli.output import counted, note, quoted
 from nokv.cli.progress import ProgressLine
 from nokv.cli.streams import is_input_a_script
@@ -51,6 +39,15 @@ class Source:
     keep_last: bool  # of several rows with one key the last is kept, instead of refusing the file
     keeper: Keeper | None  # of the target, if that is a declared family
     has_fields: bool  # the columns are those of that family
+
+    @property
+    def has_unique_index(self) -> bool:
+        return self.keeper is not None and any(plan.is_unique for plan in self.keeper.indexes)
+
+    @property
+    def skips_replaced_rows(self) -> bool:
+        """True if a row that a later one replaces is never stored, because a unique index might refuse it."""
+        return self.keep_last and self.has_unique_index
 
 
 class Extent(NamedTuple):

@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING
 from nokv.api.hidden import check_not_hidden
 from nokv.backup.opening import require_readable
 from nokv.backup.transfer.bulk import BulkRows
-from nokv.backup.transfer.rows import (
-    Row,
-)
+from nokv.backup.transfer.rows import Row
 from nokv.cli.confirm import ask_name, name_of, wants_name
 from nokv.cli.target import Target, open_data, open_target
 from nokv.cluster.keyspace import PLAIN_NAME
