@@ -4,17 +4,16 @@ Python runs signal handlers on the main thread between any two bytecodes, and Ct
 belongs on another thread (`nokv.env.executor.Undisturbed`), but for a short one that would cost more than the work.
 """
 
-import _signal  # type: ignore[import-not-found]  # `signal` without its slow conversions to enums
 import threading
 from collections import deque
 from collections.abc import Callable
 from itertools import compress, starmap
 from types import FrameType
 
-from nokv._ext.threads.process import swap_handler
+from nokv._ext.threads.process import signal_module, swap_handler
 
 _Handler = Callable[[int, FrameType | None], object]
-_SIGNALS = tuple(_signal.valid_signals())
+_SIGNALS = tuple(signal_module.valid_signals())
 
 
 def finish_first(step: Callable[[], None]) -> None:
@@ -37,8 +36,8 @@ def finish_first(step: Callable[[], None]) -> None:
     replaced: list[tuple[int, _Handler, _Handler]] = []
     try:
         # Most signals have no Python handler. They are skipped in C, because this loop runs in every open.
-        for number in compress(_SIGNALS, map(callable, map(_signal.getsignal, _SIGNALS))):
-            handler = _signal.getsignal(number)
+        for number in compress(_SIGNALS, map(callable, map(signal_module.getsignal, _SIGNALS))):
+            handler = signal_module.getsignal(number)
             if callable(handler):
                 ours = around(handler)
                 replaced.append((number, handler, ours))  # first, so that an interrupt here still restores it
@@ -47,7 +46,7 @@ def finish_first(step: Callable[[], None]) -> None:
     finally:
         while replaced:
             try:  # a restored handler may raise; then repeat for the remaining ones
-                back = [(n, handler) for n, handler, ours in replaced if _signal.getsignal(n) is ours]
+                back = [(n, handler) for n, handler, ours in replaced if signal_module.getsignal(n) is ours]
                 deque(starmap(swap_handler, back), maxlen=0)  # with no bytecode between them
                 replaced = []
             except BaseException as error:

@@ -1,5 +1,5 @@
 from collections.abc import Callable
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import final
 
 @final
@@ -8,6 +8,7 @@ class CollectorPause:
     def __exit__(self, kind: object, error: object, trace: object, /) -> None: ...
 
 collector_paused: CollectorPause
+signal_module: ModuleType
 
 @final
 class QuietLock:

@@ -5,9 +5,13 @@ Each change is one call into C, so neither a signal handler nor another thread c
 
 cimport cython
 
-import _signal
 import os
 import threading
+
+try:
+    import _signal as signal_module     # CPython's private module, which lacks the slow conversions to enums
+except ImportError:
+    import signal as signal_module
 
 cdef extern from "Python.h":
     int PyGC_Disable()
@@ -109,7 +113,7 @@ def swap_handler(int number, handler):
     pthread_sigmask(SIG_BLOCK, &blocked, &before)
     try:
         sigaction(number, NULL, &installed)
-        _signal.signal(number, handler)
+        signal_module.signal(number, handler)
         sigaction(number, &installed, NULL)
     finally:
         pthread_sigmask(SIG_SETMASK, &before, NULL)

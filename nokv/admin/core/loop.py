@@ -22,7 +22,7 @@ def is_interrupt(error: BaseException) -> bool:
 
 def run_to_end[T](work: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `work()`, which runs on a new event loop."""
-    if asyncio._get_running_loop() is not None:  # A coroutine has called a blocking function of the library.
+    if _is_on_a_loop():  # A coroutine has called a blocking function of the library.
         with ThreadPoolExecutor(1, "nokv-admin") as thread:
             return thread.submit(lambda: run_to_end(work)).result()
 
@@ -52,3 +52,11 @@ def run_to_end[T](work: Callable[[], Awaitable[T]]) -> T:
             if task.done() and not task.cancelled():
                 task.exception()  # Mark it as retrieved. The caller only learns of the interrupt.
             raise
+
+
+def _is_on_a_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

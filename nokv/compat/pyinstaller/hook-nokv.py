@@ -12,7 +12,7 @@ hiddenimports = [
     *("nokv.api.derived", "nokv.api.hidden", "nokv.api.losses", "nokv.api.schema.keepers", "nokv.api.schema.unknown"),
     *("collections.abc", "contextvars", "decimal", "json", "numbers"),
     *("nokv.cluster.raft.errors", "nokv.cluster.raft.storage", "nokv.cluster.raft.types"),
-    *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib"),
+    *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib", "signal"),
     *("itertools", "logging", "mmap", "os", "re", "struct", "sys", "threading", "time", "types", "weakref", "zlib"),
     *("functools", "operator", "uuid", "hpack", "hpack.table", "msgspec.msgpack", "zstandard", "zstandard.backend_c"),
 ]

@@ -1,6 +1,8 @@
 """Steps that a signal handler's exception must not interrupt halfway."""
 
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 
@@ -67,3 +69,29 @@ def test_other_threads_just_run_it() -> None:
     thread.start()
     thread.join()
     assert ended == [True]
+
+
+WITHOUT_PRIVATE_MODULE = """
+import signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+class Without:
+    def find_spec(name, path, target):
+        if name == "_signal":
+            raise ModuleNotFoundError(name)
+
+del sys.modules["_signal"]
+sys.meta_path.insert(0, Without)
+from nokv.env.signals import finish_first
+
+done = []
+try:
+    finish_first(lambda: done.append(signal.raise_signal(signal.SIGINT)))
+except KeyboardInterrupt:
+    sys.exit(not done or signal.getsignal(signal.SIGINT) is not signal.default_int_handler)
+sys.exit("the interrupt was lost")
+"""
+
+
+def test_a_step_is_shielded_if_python_lacks_the_private_module_of_signals():
+    subprocess.run([sys.executable, "-c", WITHOUT_PRIVATE_MODULE], check=True)
