@@ -142,7 +142,7 @@ class AsyncDB(Reads, Writes):
 
     async def _after_loss(self, attempts: Attempts, scope: Scope, txn: Transaction, error: Conflict) -> None:
         """Wait until the next attempt may begin: behind the calls that have lost on the same keys, or for priority."""
-        if len(txn._lost_reads) <= INLINE_RANGES_MAX and not attempts.wants_priority:
+        if len(txn._loss.reads) <= INLINE_RANGES_MAX and not attempts.wants_priority:
             attempts.note_loss(txn, error)
         else:
             await self._host.call(partial(attempts.note_loss, txn, error))

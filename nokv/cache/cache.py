@@ -156,14 +156,6 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         return self._store.size_limit
 
     # -- reads --------------------------------------------------------------------------------------------------------
-    def _get(self, key: Any, default: Any) -> Any:
-        """Do the work of `get` in the cases that the compiled method leaves."""
-        name = self._entries.name(key)
-        if not (entry := self._entries.fetch(name)):
-            return default
-        self._store.read.add(name)
-        return self._entries.value(entry, default)
-
     def get_many(self, keys: Iterable[Any], default: Any = None) -> list[Any]:
         """Return the values of `keys` in their order, with `default` for each that is missing, in one request."""
         names = [self._entries.name(key) for key in several(keys)]

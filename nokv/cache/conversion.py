@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from nokv.cache.codec import BYTES, DETAILED, DETAILS, HEAD_BYTES, entry_details
-from nokv.cache.keyspace import MARK
+from nokv.cache.keyspace import FAMILY_KEY_BYTES, MARK, run_in
 from nokv.cache.placement import SETTINGS, SWEEP_STATE, new_keyspace, unless_created
 from nokv.cache.settings import decode_settings
 from nokv.cache.sweeper import stored_access_time
@@ -40,11 +40,11 @@ def move_marked(db: Any, prefix: bytes, key_bytes_max: int, is_in_use: Callable[
     keyspace = new_keyspace(db, create=True)
     if not unless_created(db, keyspace, prefix, lambda _, target: target.delete_range(prefix=prefix)):
         return
-    key_bytes_max -= keyspace.key_bytes_added
+    key_bytes_max -= FAMILY_KEY_BYTES
     for rows in _batches(db.scan(prefix=prefix)):
         if is_in_use() or any(len(key) > key_bytes_max for key, _ in rows):
             break
-        keyspace.run(partial(_copy_rows, rows, prefix), sync=False)
+        run_in(keyspace, partial(_copy_rows, rows, prefix), sync=False)
     else:
 
         def switch(txn: Any, target: Any) -> None:

@@ -24,7 +24,7 @@ import nokv
 from nokv._ext.base.scopes import Outside
 from nokv.cache.codec import Malformed
 from nokv.cache.diskcache_files import require_no_entries
-from nokv.cache.keyspace import FamilyKeys, database_of
+from nokv.cache.keyspace import database_of, is_family, run_in, within
 from nokv.cache.layout import Label, generation_path, generations, survey
 from nokv.cache.placement import FAMILY, find_keyspace
 from nokv.cache.settings import Settings, cull_limit_of, encode_settings, limit_of
@@ -285,7 +285,7 @@ class DirectoryStore(Store):
 
         # The sync is separate, because after its failure the write has happened, and `run` must not repeat it.
         def commit(db: Any) -> T:
-            answer: T = db.run(operation, sync=False)
+            answer = run_in(db, operation, sync=False)
             _sync_written(db)
             return answer
 
@@ -301,7 +301,7 @@ class DirectoryStore(Store):
             """Reserve the log and begin the transaction. `run` may repeat this, so a failure releases the log."""
             with contextlib.ExitStack() as undo:
                 undo.enter_context(cache_api.reserved(database_of(db)))
-                txn = db.transaction(sync=False)
+                txn = database_of(db).transaction(sync=False)
                 stack.push(undo.pop_all())
                 return db, txn
 
@@ -315,7 +315,7 @@ class DirectoryStore(Store):
                 stack.callback(self._transactions.discard, stack)
                 db, txn = self.run(begin)
                 stack.callback(txn.rollback)
-                batch = Batch(self, txn)
+                batch = Batch(self, within(txn, db))
                 yield batch
                 with Outside():
                     txn.commit()
@@ -367,7 +367,7 @@ class DirectoryStore(Store):
             entries_prefix = self.prefix + b"e"
             before = db.count(prefix=entries_prefix)
             Sweeper(self.prefix, max(limit or 0, CULL_BYTES_MIN)).cull(db)
-            db.compact()
+            database_of(db).compact()
             return max(int(before - db.count(prefix=entries_prefix)), 0)
 
         return 0 if limit is None or self.volume() <= limit else self.run(cull)
@@ -376,13 +376,14 @@ class DirectoryStore(Store):
         """Return the size of the tables and of the data that is only in the log. Spare room in the log is left out."""
 
         def volume(db: Any) -> int:
-            return int(db.table_bytes() + cache_api.memtable_bytes(database_of(db), is_shared=not self.read_only))
+            whole = database_of(db)
+            return int(whole.table_bytes() + cache_api.memtable_bytes(whole, is_shared=not self.read_only))
 
         return self.look(volume, 0)
 
     def check(self, *, heal: bool) -> list[str]:
         """Read all stored data, and return the damage."""
-        db, report = self.run(lambda db: (db, db.verify()))
+        db, report = self.run(lambda db: (db, database_of(db).verify()))
         if report.damaged and heal:
             self.recover(db, report.damaged[0])
         return [str(error) for error in report.damaged]
@@ -407,7 +408,7 @@ class DirectoryStore(Store):
         if not self._is_current(db):
             hint = "restore it from a backup" if self.size_limit is None else ""
             raise Corruption("files were removed while the cache was open", path=self.location, hint=hint)
-        if not self.read_only and not isinstance(db, FamilyKeys):  # The child of a fork has no mark yet.
+        if not self.read_only and not is_family(db):  # The child of a fork has no mark yet.
             with typed_os_errors(self.location):
                 cache_api.mark_plain_cache(db)
         if not self.is_reserved():
@@ -465,7 +466,7 @@ class DirectoryStore(Store):
 
     def _abandon(self, db: Any, error: NoKVError, attempt: int) -> bool:
         """Give up a database that is damaged or has been replaced. Return False if it is neither, or has to stay."""
-        if db.closed or self.size_limit is None:
+        if database_of(db).closed or self.size_limit is None:
             return False
         if self.read_only:  # It cannot heal, but a writer may have done so: open the directory again, once.
             if attempt > 0 or isinstance(error, ReadOnly):
@@ -572,14 +573,14 @@ def _has_no_database(path: str) -> bool:
 def _sync_written(db: Any) -> None:
     """Sync after a commit. Any failure is raised as Indeterminate, so that the write is not repeated."""
     try:
-        db.sync()
+        database_of(db).sync()
     except NoKVError as error:
         raise Indeterminate(f"the write was done, but may not be on disk: {error}", hint=error.hint) from error
 
 
 def _close(db: Any) -> None:
     with contextlib.suppress(NoKVError):  # it is damaged, or another error is on its way
-        db.close()
+        database_of(db).close()
 
 
 def _is_in_the_way(error: NoKVError) -> bool:

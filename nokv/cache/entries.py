@@ -111,6 +111,14 @@ class Entries:
                 yield key, entry
 
     # -- reads --------------------------------------------------------------------------------------------------------
+    def get(self, key: Any, default: Any) -> Any:
+        """Return the value of a key, or `default`, in the cases that the cache's compiled `get` leaves."""
+        name = self.name(key)
+        if not (entry := self.fetch(name)):
+            return default
+        self.store.read.add(name)
+        return self.value(entry, default)
+
     def fetch(self, name: bytes) -> bytes | None:
         """Return the entry with this name, or None for a miss."""
         return self.store.look(lambda db: cast("bytes | None", db.get(name)), default=None)

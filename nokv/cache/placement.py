@@ -7,13 +7,13 @@ earlier releases have left in the plain family.
 See docs/internals/formats/cache.md.
 
 A cache's `prefix` begins all its keys. It consists of the *mark* (keyspace.py), the namespace and a slash. "The keys"
-of a cache, or its *keyspace*, is an object with the methods of a database that reaches them.
+of a cache, or its *keyspace*, is that family, or the database itself.
 """
 
 from collections.abc import Callable
 from typing import Any
 
-from nokv.cache.keyspace import MARK, FamilyKeys
+from nokv.cache.keyspace import MARK, within
 from nokv.errors import NotSupported
 
 FAMILY = "nokv.cache"
@@ -33,7 +33,7 @@ def find_keyspace(db: Any, prefix: bytes) -> Any:
 def new_keyspace(db: Any, *, create: bool) -> Any:
     """Return the keys in the family of the caches, or None if it is missing. A server without families gives `db`."""
     try:
-        return FamilyKeys(db, db.family(FAMILY, create=create)) if create or FAMILY in db.families() else None
+        return db.family(FAMILY, create=create) if create or FAMILY in db.families() else None
     except NotSupported:
         return db
 
@@ -42,7 +42,7 @@ def unless_created(db: Any, keyspace: Any, prefix: bytes, write: Callable[[Any, 
     """Call `write(transaction, its view of keyspace)` and commit. Return False instead if the cache exists there."""
 
     def operation(txn: Any) -> bool:
-        target = txn if keyspace is db else keyspace.within(txn)
+        target = within(txn, keyspace)
         if target.get(prefix + SETTINGS) is not None:
             return False
         write(txn, target)

@@ -83,7 +83,7 @@ class DiskSpace:
         # The entry counts twice, because it is in the log and in a value file until its segment is freed.
         if (over := self._excess(db, limit, 2 * size)) <= 0:
             return
-        earlier = _file_sizes(db.path)
+        earlier = _file_sizes(database_of(db).path)
         total = limit + self._others_bytes
         margin = int(FREED_SHARE * total)
         share = limit / total  # this namespace's part of the directory
@@ -113,13 +113,13 @@ class DiskSpace:
         # 4. If even that was not enough, remember it, so that the next writes do not wait needlessly.
         if self._excess(db, limit, needed) > 0:
             # Newer files do not count, because other processes may have filled the room that was made.
-            stayed = sum(size for name, size in _file_sizes(db.path).items() if name in earlier)
+            stayed = sum(size for name, size in _file_sizes(database_of(db).path).items() if name in earlier)
             self._unavoidable = stayed + _log_bytes(db)
 
     def _excess(self, db: Any, limit: int, more: int) -> int:
         """Return the amount by which the database's files would be too large with `more` bytes. Return 0 if they hold
         data that no limit is for."""
-        used = sum(_file_sizes(db.path).values()) + _log_bytes(db)
+        used = sum(_file_sizes(database_of(db).path).values()) + _log_bytes(db)
         self._unavoidable = min(self._unavoidable, used)
         if used + more > self._ceiling(limit) or time.monotonic() > self._others_due:
             if (others_bytes := self._room_of_others(db, limit)) is None:
@@ -167,7 +167,7 @@ class DiskSpace:
             return
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # the write notices a directory that has been removed
-                descriptor = os.open(f"{db.path}/{WAL_DIRECTORY}", os.O_RDONLY | os.O_DIRECTORY)
+                descriptor = os.open(f"{database_of(db).path}/{WAL_DIRECTORY}", os.O_RDONLY | os.O_DIRECTORY)
                 stack.callback(os.close, descriptor)
                 page = cache_api.control_page(database_of(db))
                 self._waits_for_turn = _lock(descriptor, page, TURN_S_MAX if self._waits_for_turn else 0)
@@ -193,7 +193,7 @@ def _lock(descriptor: int, page: ControlPage, timeout_s: float) -> bool:
 
 
 def _log_bytes(db: Any) -> int:
-    return sum(_file_sizes(f"{db.path}/{WAL_DIRECTORY}").values())
+    return sum(_file_sizes(f"{database_of(db).path}/{WAL_DIRECTORY}").values())
 
 
 def _file_sizes(folder: str) -> dict[str, int]:

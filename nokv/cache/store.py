@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import nokv
 from nokv._ext.base.scopes import Outside
 from nokv._ext.shared.cacheget import StoreCore
-from nokv.cache.keyspace import FamilyKeys, database_of, key_prefix
+from nokv.cache.keyspace import FAMILY_KEY_BYTES, database_of, is_family, key_prefix, run_in
 from nokv.cache.placement import SETTINGS, find_keyspace, has_unmarked_keys, make_keyspace
 from nokv.cache.settings import (
     SIZE_LIMIT_DEFAULT,
@@ -72,6 +72,8 @@ def log(message: str, *arguments: object) -> None:
 
 class _Unopened:
     """Stands in for the database while none is open, so that the fast paths need no check."""
+
+    _kind = "store"
 
     def __getattr__(self, name: str) -> Any:
         raise Closed("the cache is closed", hint="open it again with nokv.Cache")
@@ -158,7 +160,7 @@ class Store(StoreCore):
 
     def name_bytes_max(self) -> int:
         """Return the length of the longest key that the cache can give to `db`."""
-        return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), default=0)
+        return self.key_bytes_max - FAMILY_KEY_BYTES * self.look(is_family, default=False)
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def run[T](self, operation: Callable[[Any], T]) -> T:
@@ -175,7 +177,7 @@ class Store(StoreCore):
     def write[T](self, operation: Callable[[Any], T]) -> T:
         """Return `operation(transaction)`, and commit."""
         self.check_writable()
-        return self.run(lambda db: db.run(operation))  # type: ignore[no-any-return]
+        return self.run(lambda db: run_in(db, operation))
 
     def retry[T](self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         """Continue `run` after `operation(db)` has raised `error`."""
@@ -192,7 +194,7 @@ class Store(StoreCore):
 
     def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:
         """Return True if a call that failed on `db` has written nothing, and may succeed on the current database."""
-        if isinstance(error, NotFound) and isinstance(db, FamilyKeys):  # the program has dropped the family
+        if isinstance(error, NotFound) and is_family(db):  # the program has dropped the family
             self._relocate(db)
             return True
         return False
@@ -246,7 +248,7 @@ class Store(StoreCore):
 
         # Write only if that changes something. The transaction reads again, so that no other process's change is lost.
         if merged(data) != decode_settings(data) and not self.read_only:
-            data = db.run(store)
+            data = run_in(db, store)
         self.settings = merged(data)
         self._stored = data
         self.pending = {}
@@ -286,7 +288,7 @@ class Store(StoreCore):
     def _exchange(self, db: Database) -> None:
         """Do the work of `attend`, without its handling of errors."""
         # Another process may have created or converted the cache meanwhile.
-        may_move = self._loaded and not isinstance(db, FamilyKeys) and self._may_move()
+        may_move = self._loaded and not is_family(db) and self._may_move()
         if may_move and db.get(self.prefix + SETTINGS) is None:
             self._relocate(db)
             db = self.db
@@ -346,7 +348,7 @@ class Store(StoreCore):
             db, self.db = self.db, UNOPENED
             self.due = 0.0
             if db is not UNOPENED:
-                db.close()
+                database_of(db).close()
 
     def forked(self) -> None:
         """Forget the parent's lock and its unrecorded work. The child of a fork calls this."""

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.api.arguments import successor
 from nokv.cache.eviction import Census, Cutoff, Slice
+from nokv.cache.keyspace import run_in
 
 if TYPE_CHECKING:
     from nokv.api import Store as Database
@@ -294,7 +295,7 @@ class Sweeper:
         count keys without reading values. Otherwise all writers would read each slice, and only one would sweep it."""
         start = _State.decode(db.get(self._state_key)).hand
         pairs, end = self._read(db, start, b"", slice_bytes)
-        cutoff = db.run(partial(self._move_hand, start=start, end=end))
+        cutoff = run_in(db, partial(self._move_hand, start=start, end=end))
         if cutoff is not None:
             return Slice(start, end, pairs, cutoff, ends_round=not end)
 
@@ -303,7 +304,7 @@ class Sweeper:
             start = _State.decode(db.get(self._state_key)).hand
             keys = list(db.scan(self._entries + start, successor(self._entries), values=False, limit=count + 1))
             end = keys[count][len(self._entries) :] if len(keys) > count else b""
-            cutoff = db.run(partial(self._move_hand, start=start, end=end))
+            cutoff = run_in(db, partial(self._move_hand, start=start, end=end))
         pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any more is left to the next round
         return Slice(start, following or end, pairs, cutoff, ends_round=not end)
 
@@ -341,7 +342,7 @@ class Sweeper:
                 txn.delete(self._notes + key[prefix_bytes:])
 
         if victims or notes:
-            db.run(remove)
+            run_in(db, remove)
         return Census(sizes), sum(len(key) + len(entry) + ENTRY_OVERHEAD for key, entry in victims)
 
     def _count(self, state: _State, kept: Census, evicted: int, *, ends_round: bool) -> None:
@@ -362,6 +363,6 @@ class Sweeper:
             txn.put(self._state_key, state.encode())
             return state
 
-        state = db.run(update)
+        state = run_in(db, update)
         self._set_access_time(state)
         return state

@@ -324,7 +324,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return cast(Keyspace, family_of(self._inner.backend, cast(FamilyLike, self._inner)))
 
     def _for_class(self, known: Kind | None, version: int = 0) -> ClusterFamily:
-        owner: ClusterClient = getattr(self, "_owner", cast(Any, self))
+        owner: ClusterClient = getattr(self, "_db", cast(Any, self))
         return ClusterFamily._of_client(owner, self._inner._for_class(known, version))
 
     def _atomically[T](
@@ -617,7 +617,7 @@ class ClusterFamily(BlockingWrites):
     """A named keyspace of a cluster, with the same read and write methods as the client."""
 
     _inner: AsyncClusterFamily
-    _owner: ClusterClient
+    _db: ClusterClient
 
     name: str = _attribute("name", "The name of the family.")
     id: int = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
@@ -633,12 +633,12 @@ class ClusterFamily(BlockingWrites):
     def _of_client(cls, client: ClusterClient, inner: AsyncClusterFamily) -> Self:
         """Return the blocking form of `inner`, which is a family of `client`."""
         family = cls(client._live, inner)
-        family._owner = client
+        family._db = client
         return family
 
     def __reduce__(self) -> Any:
         """Pickle the family by its name, together with its client."""
-        return methodcaller("family", self.name), (self._owner,)
+        return methodcaller("family", self.name), (self._db,)
 
     def __repr__(self) -> str:
         return repr(self._inner)

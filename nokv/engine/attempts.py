@@ -12,7 +12,7 @@ from nokv.api.fair_queue import Ticket
 from nokv.api.losses import Losses
 from nokv.api.types import Range
 from nokv.engine.claims import Claims, TaskWrite
-from nokv.engine.transaction import Transaction, contended_keys
+from nokv.engine.transaction import Transaction
 from nokv.env.waiting import Turn
 from nokv.errors import Conflict
 
@@ -54,11 +54,11 @@ class Attempts:
 
     def note_loss(self, transaction: Transaction, error: Conflict) -> None:
         """Count an attempt whose commit has raised `error`. Raise if the call must stop."""
-        now_s, reads = time.monotonic(), transaction._lost_reads
+        now_s, reads = time.monotonic(), list(transaction._loss.reads)
         is_behind_claim = self._claims.is_claimed_elsewhere(self._db, reads)
         self._losses.add(error, reads, now_s - self._attempt_began_s, now_s, is_behind_claim=is_behind_claim)
         # The calls in the queue may be waiting for the priority of a function around this call.
-        self._contended = [] if current_rank(self._db) else contended_keys(transaction)
+        self._contended = [] if current_rank(self._db) else list(transaction._loss.contended)
 
     def _wait(self, scope: Scope) -> None:
         """Block until the next attempt may begin: for the call's turn, or for its claim.

@@ -13,7 +13,7 @@ if TYPE_CHECKING:  # A cache in a cluster does not load the engine's shared mode
     from nokv._ext.shared.controlpage import ControlPage
     from nokv.engine.db import DB
     from nokv.engine.shared.db import SharedDB
-    from nokv.engine.shared.handles import SharedTransaction
+    from nokv.engine.transaction import Transaction
 
 
 # -- writing alone ----------------------------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ def control_page(db: SharedDB) -> ControlPage:
     return page
 
 
-def writes_seen(txn: SharedTransaction) -> int | None:
+def writes_seen(txn: Transaction) -> int | None:
     """Return the number of writes that a transaction sees, or None if keys can also vanish by expiring."""
     return None if cast("SharedDB", txn._db)._expiring else txn.sequence
 

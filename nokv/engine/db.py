@@ -69,6 +69,7 @@ from nokv.engine.options import DURABILITIES, EngineOptions
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.transaction import Transaction
 from nokv.engine.tree.versions import FAMILY_NAME_BYTES_MAX, FIRST_FREE_FAMILY, VersionSet
+from nokv.engine.validation import Validator
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed, call_on_new_thread
 from nokv.env.exit import after_atexit
@@ -169,6 +170,7 @@ class DB(Core, DirectoryMapping):
     _location: frozenset[str] = frozenset()  # no other handle writes here; see _ext/base/scopes.pyx
     _family_type = Family
     _transaction_type = Transaction
+    _validator = Validator()
     _log_index: LogIndex | None = None  # the first watcher creates it
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped

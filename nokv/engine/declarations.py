@@ -77,7 +77,7 @@ def write_if(db: Any, batch: WriteBatch, check: Callable[[], None], sync: bool |
     def check_both() -> None:
         check()
         try:
-            txn._unchanged()
+            db._validator.check(txn)
         except Conflict as error:
             raise StaleBatch(str(error)) from None
 

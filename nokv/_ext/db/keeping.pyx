@@ -59,7 +59,7 @@ def commit(TransactionCore txn not None):
         try:
             batch = kept_batch(txn, read_keys)
             if txn.write_at_once(batch) is not True:
-                txn._commit_checked(batch)
+                txn._db._validator.commit(txn, batch)
             return
         except BaseException as error:
             rebases += 1
@@ -78,7 +78,7 @@ cdef int rebase(TransactionCore txn) except -1:
     """Move a transaction to a new snapshot. Raise Conflict if something that it has read has changed."""
     cdef Snapshot newer = Snapshot.__new__(Snapshot, txn._db._fresh())
     cdef UsedFamily used = txn.used
-    txn._unchanged()
+    txn._db._validator.check(txn)
     txn._snapshot._release()
     txn._snapshot, txn.read_at = newer, newer.sequence
     while used is not None:

@@ -1,8 +1,8 @@
 # cython: embedsignature.format=clinic
 """The state of a transaction on a directory, plain or shared, and its frequent methods.
 
-nokv/engine/transaction.py explains how transactions work. Its subclass adds the other methods, and the commit that has to wait
-for room or to find out what has changed. Most commits need neither, and end in the database's compiled `_write_after`.
+nokv/engine/transaction.py explains how transactions work. Its subclass adds the other methods. Most commits end in the database's
+compiled `_write_after`. One that has to wait for room, or to find out what has changed, goes to the database's validator.
 """
 
 cimport cython
@@ -106,15 +106,6 @@ cdef class TransactionCore:
     @property
     def _home(self):
         return self._db._home
-
-    # -- what the subclass provides -----------------------------------------------------------------------------------
-    def _commit_checked(self, WriteBatch batch):
-        """Write the batch unless something that was read has changed. This may wait, and raises Conflict."""
-        raise NotImplementedError
-
-    def _unchanged(self):
-        """Raise Conflict if something that was read has been written since the snapshot."""
-        raise NotImplementedError
 
     # -- families -----------------------------------------------------------------------------------------------------
     def _use(self, family):
@@ -371,7 +362,7 @@ cdef class TransactionCore:
                     return False
                 try:
                     if written is not True:
-                        self._commit_checked(batch)
+                        self._db._validator.commit(self, batch)
                     return True
                 except StaleBatch:          # one of its families has just been declared
                     pass

@@ -42,18 +42,18 @@ cdef class CacheCore:
 
     @cython.final
     cdef object lookup(self, key, default):
-        """Do the work of `get` without counting it. All but the common case goes to `_get` of the Python subclass."""
+        """Do the work of `get` without counting it. All but the common case goes to `Entries.get`."""
         cdef StoreCore store
         cdef bytes name, entry
         if type(key) is not str or len(<str>key) > SHORT_TEXT or not isinstance(self._store, StoreCore):
-            return self._get(key, default)
+            return self._entries.get(key, default)
         store = <StoreCore>self._store
         if nokv_monotonic_ns() / 1e9 > store.due:
-            return self._get(key, default)
+            return self._entries.get(key, default)
         try:
             name = self._texts + (<str>key).encode()
         except UnicodeEncodeError:
-            return self._get(key, default)
+            return self._entries.get(key, default)
         db = store.db
         try:
             entry = db.get(name)

@@ -391,19 +391,6 @@ cdef class SharedCore(Core):
         cdef TailCore tail = self.current_tail()
         return tail.read(DEFAULT_FAMILY, key, tail.sequence, default, CURRENT_TIME)
 
-    def _get_in(self, FamilyRef family not None, key, default=None):
-        """Like `get`, for a family. Raises NotFound if any process has dropped it."""
-        if type(key) is not bytes:
-            key = as_bytes(key, "key")
-        cdef TailCore tail = self.current_tail()
-        value = tail.read(family.number, key, tail.sequence, default, CURRENT_TIME)
-        # Check afterwards, because the id may have been another family's by the time of the read.
-        if not self.is_joined() or self._names != load(&self._page.words.names):
-            self._see_families()
-        if family._dropped:
-            family.refuse()
-        return value
-
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one consistent view."""
         return self.current_tail().get_many(keys)
@@ -790,3 +777,19 @@ cdef class SharedCore(Core):
         if batch.frozen:
             raise UsageError("the batch is being written")
         return 0
+
+
+@cython.binding(True)
+def family_get(FamilyRef self not None, key, default=None):
+    """Return the value of `key`, or `default` if it does not exist. Raise NotFound if any process has dropped the family."""
+    cdef SharedCore db = <SharedCore?>self._db
+    if type(key) is not bytes:
+        key = as_bytes(key, "key")
+    cdef TailCore tail = db.current_tail()
+    value = tail.read(self.number, key, tail.sequence, default, CURRENT_TIME)
+    # Check afterwards, because the id may have been another family's by the time of the read.
+    if not db.is_joined() or db._names != load(&db._page.words.names):
+        db._see_families()
+    if self._dropped:
+        self.refuse()
+    return value

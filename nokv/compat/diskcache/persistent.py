@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, M
 from itertools import chain, islice, zip_longest
 from typing import Any, Self
 
+from nokv._ext.typed.within import TransactionFamily
 from nokv.cache import cache as native
 from nokv.cache.entries import Entries
-from nokv.cache.keyspace import database_of
 from nokv.compat.diskcache.core import ENOVAL, Cache
 from nokv.compat.diskcache.ordering import scan_queue
 from nokv.engine import cache_api
-from nokv.engine.shared.handles import SharedTransaction
+from nokv.engine.transaction import Transaction
 
 # The rows of an Index, after the cache's prefix. A position is big-endian, so that a scan yields the keys in order.
 POSITION_OF = b"o"  # followed by an encoded key, it has that key's position; alone, the last position that was given
@@ -268,8 +268,9 @@ class Deque(Sequence[Any]):
 def _sequence_of(view: native.Cache) -> int | None:
     """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if
     the cache is not in a directory."""
-    txn = database_of(native.entries_of(view).store.db)
-    return cache_api.writes_seen(txn) if isinstance(txn, SharedTransaction) else None
+    keys = native.entries_of(view).store.db
+    txn = keys.whole if isinstance(keys, TransactionFamily) else keys
+    return cache_api.writes_seen(txn) if isinstance(txn, Transaction) else None
 
 
 def _value(pair: tuple[Any, Any] | None, operation: str) -> Any:

@@ -62,7 +62,7 @@ from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.claims import SharedClaims
 from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import PAUSE_S, TIMEOUT_S, WATCHING_BYTE, Word, retire
-from nokv.engine.shared.handles import SharedFamily, SharedTransaction
+from nokv.engine.shared.handles import SharedFamily, SharedValidator
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import STATE_CLOSED, STATE_OPEN, Tail, Tails
 from nokv.engine.tree.versions import VersionSet
@@ -127,7 +127,7 @@ class SharedDB(SharedCore, DB):
     then raises if `_may_lose_writes`, unless the program has already been told (`Access.has_refused`)."""
 
     _family_type = SharedFamily
-    _transaction_type = SharedTransaction
+    _validator = SharedValidator()
     _copies = 0  # see copies.py
     if TYPE_CHECKING:  # the stub of the compiled class cannot name the Python subclass
 
@@ -689,7 +689,7 @@ class SharedDB(SharedCore, DB):
         raise NotSupported("a shared database cannot report its flushes, because another process may do them")
 
     def stats(self) -> Stats:
-        """Return the maintainer's counters and gauges. The read and write counters cover only this handle."""
+        """Return the maintainer's counters and gauges. The reads, the writes and the cache are this handle's."""
         stats: dict[str, Any] = self._ask("stats")
         tail = self._fresh()
         member, page = self._membership()
@@ -700,6 +700,7 @@ class SharedDB(SharedCore, DB):
         stats["write"].update(batches=self._batches, bytes=self._written_bytes)
         stats["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
         stats["read"] = {"gets": self._earlier_gets + tail._gets, "scans": self._earlier_scans + tail._scans}
+        stats["cache"].update(tail.versions.cache.stats())
         stats["shared"] = {  # These keys call the maintainer the holder.
             "holder_pid": page[Word.MAINTAINER],
             "is_holder": member.maintainer is not None,

@@ -20,6 +20,7 @@ import pytest
 import nokv
 from nokv.cache import codec, sweeper
 from nokv.cache.eviction import Census
+from nokv.cache.keyspace import database_of
 from nokv.cache.memoize import leases
 from nokv.engine.options import make_options
 from tests.support.waiting import until
@@ -103,7 +104,7 @@ def test_the_least_recently_used_entries_are_evicted(cache):
             # The entries always have room for half of the limit, in which each counts with about 60 bytes more.
             assert 0.45 < len(cache) * 1000 / cache.size_limit < 1
     assert 1 not in cache and all(n in cache for n in range(7500, 8000))
-    until(lambda: cache._store.db.table_bytes() < 1.5 * cache.size_limit)
+    until(lambda: database_of(cache._store.db).table_bytes() < 1.5 * cache.size_limit)
 
 
 def test_a_larger_size_limit_does_not_make_new_entries_look_old(tmp_path):

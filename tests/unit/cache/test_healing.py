@@ -13,6 +13,7 @@ import pytest
 import nokv
 from nokv.cache import healing, layout
 from nokv.cache.directory import DirectoryStore
+from nokv.cache.keyspace import database_of
 from nokv.compat import diskcache
 from nokv.engine.directory.cache_only import is_cache_only, record_cache_only
 from nokv.engine.shared.folder import Folder
@@ -32,7 +33,7 @@ def fill(path, **options):
     """Leave tables, value files and a log. Key 0 has an older value, and key 1 was deleted."""
     with nokv.Cache(path, **{"size_limit": LIMIT} | options) as cache:
         cache.update({0: value(0, "old"), 1: value(1, "old")} | {n: value(n) for n in range(2, 100)})
-        cache._store.db.flush()
+        database_of(cache._store.db).flush()
         cache.update({0: value(0)} | {n: value(n) for n in range(100, 200)})
         del cache[1]
     with nokv.Cache(path) as cache:
@@ -123,7 +124,7 @@ def test_an_older_value_does_not_come_back_when_the_newest_log_file_is_removed(t
         if call == "large write":
             cache["more"] = bytes(3 << 20)
         else:
-            cache._store.run(lambda db: db.sync() if call == "sync" else db.flush())
+            cache._store.run(lambda db: database_of(db).sync() if call == "sync" else database_of(db).flush())
         assert cache.get("key") in (None, "new")
     with nokv.Cache(tmp_path) as cache:
         assert cache.get("key") in (None, "new")

@@ -13,6 +13,7 @@ import pytest
 
 import nokv
 from nokv.cache import space
+from nokv.cache.keyspace import database_of
 from nokv.cache.sweeper import Sweeper, _State
 from tests.support.fakes.clock import FakeClock
 from tests.support.knobs import knobs
@@ -59,7 +60,7 @@ def test_space_follows_a_mix_of_writes(memory_path, seed):
             cache["last", number] = rng.randbytes(LIMIT // 100)
         assert all(("last", number) in cache for number in range(100, 130))
         assert 0.5 * LIMIT < sum(map(len, cache.values())) <= 1.05 * LIMIT
-        stats = cache._store.db.stats()
+        stats = database_of(cache._store.db).stats()
         assert stats["compaction"]["bytes_written"] < 15 * written
 
 
@@ -208,7 +209,7 @@ def test_a_wait_does_not_count_as_useless_because_others_have_refilled_the_room(
     sweeper = SimpleNamespace(overflows=lambda _: False, shrink=lambda *_: False)
     refill()
     for compact, bound in [(refill, space.FULL_FROM), (lambda _: None, 1.3 + space.FREED_SHARE)]:
-        disk.make_room(SimpleNamespace(path=tmp_path, _compact_garbage=compact), sweeper, limit, 0, 0)
+        disk.make_room(SimpleNamespace(_kind="store", path=tmp_path, _compact_garbage=compact), sweeper, limit, 0, 0)
         assert disk._ceiling(limit) == pytest.approx(bound * limit, abs=1)
 
 

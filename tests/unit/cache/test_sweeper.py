@@ -13,6 +13,8 @@ SLICE_BYTES = 10_000
 class Overtaken:
     """A database on which a rival claims a slice during each of the first scans."""
 
+    _kind = "store"
+
     def __init__(self, db, losses):
         self.db, self.get, self.run, self.losses = db, db.get, db.run, losses
         self.rivals, self.scans_of_values = [], 0

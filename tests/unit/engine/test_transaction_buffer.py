@@ -11,6 +11,7 @@ import nokv
 from nokv._ext.base.pending import ABSENT, PendingWrites
 from nokv.api.numeric import addition
 from nokv.engine.transaction import Transaction
+from nokv.engine.validation import Validator
 from tests.support.knobs import knobs
 
 KEYS = [b"", *(b"%02d" % number + tail for number in range(40) for tail in (b"", b"\0")), b"\xff"]
@@ -204,7 +205,7 @@ def test_a_counter_keeps_its_expiry_in_memory_and_in_tables(db: nokv.DB) -> None
 def test_a_commit_without_other_writes_needs_no_general_check(db: nokv.DB, monkeypatch: pytest.MonkeyPatch) -> None:
     other = db.family("other")
     db.put(b"a", b"1")  # The first write prepares the log.
-    monkeypatch.delattr(Transaction, "_commit_checked")
+    monkeypatch.delattr(Validator, "commit")
     with db.transaction() as txn:
         txn.put(b"b", txn.popitem()[1], family=other, ttl_ms=10**9)
     assert (other.increment(b"b"), other.pop(b"b"), db.count(), other.count()) == (2, b"2", 0, 0)

@@ -300,3 +300,13 @@ def test_interleaved_transactions_conflict_exactly_when_a_read_key_was_written(j
                 rng.choice([txn.commit, txn.scan, txn.__enter__, lambda txn=txn: txn.put(b"a", b"")])()
         for handle in handles:
             handle._member.check()
+
+
+def test_the_stats_of_the_cache_are_those_of_the_handle(join):
+    maintainer, reader = join(compression="zstd"), join(compression="zstd", block_cache_bytes=1 << 20)
+    maintainer.put_many({b"%06d" % number: b"%07d " % (number * 7919) * 12 for number in range(5000)})
+    maintainer.compact()
+    before, others = reader.stats()["cache"], maintainer.stats()["cache"]
+    assert before["capacity_bytes"] <= 1 << 20 < others["capacity_bytes"]
+    assert reader[b"000007"]
+    assert reader.stats()["cache"]["misses"] > before["misses"] and maintainer.stats()["cache"] == others
