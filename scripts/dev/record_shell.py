@@ -1,7 +1,7 @@
-"""Record the sessions in docs/guide/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
+"""Record the sessions of the docs: type into `nokv-shell` on a terminal, and keep what its screen shows.
 
 python -m scripts.dev.record_shell            print the session
-python -m scripts.dev.record_shell --write    and put it into the page
+python -m scripts.dev.record_shell --write    and put it into the pages
 """
 
 import argparse
@@ -17,7 +17,7 @@ from nokv.local.cluster import LocalCluster
 from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.support.terminal import PROMPT, ROOT, Terminal
 
-PAGE = ROOT / "docs/guide/shell.md"
+GUIDE, DESIGN = ROOT / "docs/guide/shell.md", ROOT / "docs/internals/command_design.md"
 BLOCK = re.compile(r"(?<=```console\n).*?(?=\n```)", re.DOTALL)
 NAMES = ("Ada", "Grace", "Edsger", "Barbara")
 
@@ -38,7 +38,7 @@ def shell_on_data(folder: Path, columns: int) -> Iterator[Terminal]:
 
 
 def record(terminal: Terminal) -> list[str]:
-    """Type the session into the terminal, and return its parts. The page shows the first four."""
+    """Type the session into the terminal, and return its parts. The guide shows the first, and DESIGN the third."""
     run = terminal.run
     banner = terminal.expect(rf"{PROMPT}\Z").rpartition("\n")[0]
     directory = ["$ nokv-shell data", banner]
@@ -82,12 +82,21 @@ def main() -> None:
     parser.add_argument("--columns", type=int, default=80)
     wishes = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="") as folder, shell_on_data(Path(folder), wishes.columns) as terminal:
-        blocks = record(terminal)[:4]
+        directory, _, split, *_ = record(terminal)
     with tempfile.TemporaryDirectory(prefix="") as folder, shop_cluster(Path(folder)) as address:
-        blocks += record_shop(Path(folder), address)
-    print("\n\n".join(blocks))
+        search, correction, *_ = record_shop(Path(folder), address)
+    print("\n\n".join([directory, search, correction, split]))
     if wishes.write:
-        PAGE.write_text(BLOCK.sub(lambda _: blocks.pop(0), PAGE.read_text("utf-8")), "utf-8")
+        write_blocks(GUIDE, [directory, search, correction])
+        write_blocks(DESIGN, [split])
+
+
+def write_blocks(page: Path, blocks: list[str]) -> None:
+    page.write_text(BLOCK.sub(lambda _: blocks.pop(0), page.read_text("utf-8")), "utf-8")
+
+
+def blocks_of(page: Path) -> list[str]:
+    return BLOCK.findall(page.read_text("utf-8"))
 
 
 if __name__ == "__main__":

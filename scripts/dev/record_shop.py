@@ -1,4 +1,4 @@
-"""The session of docs/guide/shell.md on the cluster of examples/shop. `record_shell.py` puts it into the page."""
+"""The session of docs/guide/shell.md on the cluster of examples/shop. `record_shell.py` shows its first parts."""
 
 import re
 import subprocess

@@ -1,6 +1,7 @@
 """Checks recorded histories: is there an order of events that explains every answer that a process received?
 
-Pure. `records` parses the lines (docs/reference/cli.md), and each of the other modules checks one model.
+Pure. `records` parses the lines (docs/internals/formats/recorded_operations.md), and each of the other modules
+checks one model.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""The session of docs/guide/shell.md on a terminal of 60 columns, and then the way back from the cluster that it
+"""The session of the docs on a terminal of 60 columns, and then the way back from the cluster that it
 made."""
 
 import json
@@ -9,7 +9,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster
-from scripts.dev.record_shell import BLOCK, PAGE, record, shell_on_data
+from scripts.dev.record_shell import DESIGN, GUIDE, blocks_of, record, shell_on_data
 from tests.e2e.cli.typing_in import typed
 from tests.e2e.helpers.commands import ok
 from tests.support.terminal import Terminal
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 @pytest.mark.long(ci=True)
 def test_the_recorded_session(tmp_path: Path) -> None:
     with shell_on_data(tmp_path, 60) as terminal:
-        _, promotion, split, loss, recovery, top = blocks = record(terminal)
-        assert list(map(typed, blocks[:4])) == list(map(typed, BLOCK.findall(PAGE.read_text("utf-8"))[:4]))
+        directory, promotion, split, loss, recovery, top = blocks = record(terminal)
+        assert (typed(directory), typed(split)) == (typed(blocks_of(GUIDE)[0]), typed(blocks_of(DESIGN)[0]))
         assert not re.search("error:|uncertain:|…", "\n".join(blocks[1:])), blocks
         assert "a client reads exactly what the directory held" in promotion
         for step in ("route", "leader", "read index", "apply", r"level \d", "block"):

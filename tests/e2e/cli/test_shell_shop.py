@@ -14,7 +14,7 @@ from nokv.api.hints import Target
 from nokv.cluster.clients.store import StoreCalls
 from nokv.dashboard.client import POLL_S, Watcher
 from nokv.errors import NotSupported
-from scripts.dev.record_shell import BLOCK, PAGE
+from scripts.dev.record_shell import GUIDE, blocks_of
 from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.e2e.cli.typing_in import typed
 from tests.e2e.helpers.commands import call, ok
@@ -35,7 +35,7 @@ def test_the_recorded_session(tmp_path, address):
     assert re.findall("error: .*", "\n".join(blocks)) == ["error: the field 'cents' must be int, and not '4.50'"], (
         blocks
     )
-    assert list(map(typed, blocks)) == list(map(typed, BLOCK.findall(PAGE.read_text("utf-8"))[4:]))
+    assert list(map(typed, blocks[:2])) == list(map(typed, blocks_of(GUIDE)[1:]))
     assert re.search(r"orders +301 .* declared", search) and re.search(r"customer +ready +301 ", search)
     assert "\n301\n" in correction and "orders: the records and indexes agree" in correction
     with nokv.connect(address) as db:

@@ -17,8 +17,8 @@ from nokv.cli.output import counted, emit, output_option
 def check_history(file: str, model: str, output: str) -> int:
     """Read operations from FILE (JSON Lines, - for standard input) and search them for a consistency anomaly.
 
-    If there is one, print the impossible operation with those around it, and exit with code 1. docs/reference/cli.md
-    describes the file format and what each model detects.
+    If there is one, print the impossible operation with those around it, and exit with code 1.
+    docs/internals/formats/recorded_operations.md describes the file format and what each model detects.
     """
     from nokv.testing.histories import check
 
