@@ -56,6 +56,9 @@ cdef class Group:
     cdef bint dirty                 # True while it is listed for the next cycle
     cdef bint has_ready             # True if the node is known to have a Ready
     cdef bint thrifty
+    cdef object thrift              # the node's `Thrift`
+    cdef object membership          # the configuration that `placement` was computed for
+    cdef frozenset placement        # the processes of its members
     cdef bint applied_early         # True if the committed entries of the Ready in flight were applied before its sync
 
     def __cinit__(self, group_id, node, callbacks):
@@ -64,6 +67,7 @@ cdef class Group:
         self.callbacks = callbacks
         self.state = node.state
         self.thrifty = node.state.config.thrifty
+        self.thrift = node.core.replication.thrift
         self.leader = 0
         self.proposals = []
         self.processes = {}
@@ -116,6 +120,7 @@ cdef class ReadyLoop:
     cdef list batch                 # (group, Ready) of the cycle in flight
     cdef dict late_messages         # process -> the messages that wait for this cycle's sync
     cdef list early                 # (group, committed entries) of the leaders that may apply before this cycle's sync
+    cdef dict spared                # placement -> the processes that its groups spare in this cycle
     cdef bint in_flight             # True from the start of a cycle until `end_cycle`
     cdef bint scheduled             # True while a call of `run_cycle` waits in the scheduler
     cdef bint caller_runs_cycle     # True while the caller runs the next cycle itself
@@ -137,6 +142,7 @@ cdef class ReadyLoop:
         self.batch = []
         self.late_messages = {}
         self.early = []
+        self.spared = {}
 
     cpdef Group find(self, group_id):
         """Return a running group. Raises UsageError if there is none, and InvariantError after a failure."""
@@ -270,6 +276,7 @@ cdef class ReadyLoop:
         self.cycles += 1
         cdef list dirty = self.dirty
         self.dirty = []
+        self.spared.clear()
         self.in_flight = True
         try:
             if self.checks.has_questions:
@@ -316,6 +323,8 @@ cdef class ReadyLoop:
         if group.proposals:
             proposals = group.proposals
             group.proposals = []
+            if group.thrift.spared:
+                self.spare_alike(group)
             try:
                 group.node.propose_many(proposals)
                 has_ready = True
@@ -346,6 +355,21 @@ cdef class ReadyLoop:
         if ready.snapshot is not None and not self.install(group, ready):
             return None
         return ready
+
+    cdef int spare_alike(self, Group group) except -1:
+        """Let a busy leader spare the same processes as the first group of this cycle whose members are in the same ones.
+
+        Each group spares the members that were last to answer. Among equal followers that is a matter of chance, so
+        without this every follower would get a part of each cycle, and would have to sync for it."""
+        state = group.state
+        if group.membership is not state.membership:
+            group.membership = state.membership
+            group.placement = frozenset([self.route(group, member) for member in state.progress])
+        cdef list own = [self.route(group, member) for member in group.thrift.spared]
+        cdef list chosen = self.spared.setdefault(group.placement, own)
+        if chosen != own:
+            group.node.spare_instead([member for member in state.progress if self.route(group, member) in chosen])
+        return 0
 
     cdef bint install(self, Group group, ready) except -1:
         """Let the owner install the snapshot of `ready`. If it has not finished, hold the Ready and return False."""

@@ -48,7 +48,7 @@ import errno
 import os
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -138,6 +138,7 @@ class MultiRaftHost:
         shared_checks: bool = False,
         fast_tick_s: float = FAST_TICK_S,
         fast_tick_s_max: float = FAST_TICK_S,
+        pauses_at_ticks: bool = False,
         history: LeaderHistory | None = None,
         rest_ticks: int = 1,
         rests_while_awake: bool = False,
@@ -152,8 +153,9 @@ class MultiRaftHost:
         heartbeats are sent every `store_heartbeat_ticks`. `lease_clock` times commits and read leases, in nanoseconds
         that keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
         leadership checks (`checks.pyx`). The interval of `RawNode.fast_tick` is twice the usual time of a commit, but
-        between `fast_tick_s` and `fast_tick_s_max`. `grace_of(process)` returns the ticks that a process may be silent
-        in addition, because it may only be paused.
+        between `fast_tick_s` and `fast_tick_s_max`. Proposals have paused if a whole fast tick brings none, or with
+        `pauses_at_ticks` a whole tick. `grace_of(process)` returns the ticks that a process may be silent in addition,
+        because it may only be paused.
 
         A resting host wakes up once in `rest_ticks`, which must divide the interval of its heartbeats. It rests
         while all groups are quiet. With `rests_while_awake`, it is enough that they hear their leaders. That is only
@@ -199,6 +201,8 @@ class MultiRaftHost:
         self._renewal_ticks = max(1, silent_ticks // RENEWALS_PER_ELECTION_TIMEOUT)
         self._fast_tick_s = fast_tick_s
         self._fast_tick_s_max = fast_tick_s_max
+        self._pauses_at_ticks = pauses_at_ticks
+        self._was_fast_ticking = False  # True if there has been a fast tick since the last tick
         self._timer: TimerHandle | None = None
         self._rest_ticks = rest_ticks
         self._rests_while_awake = rests_while_awake
@@ -283,6 +287,9 @@ class MultiRaftHost:
             self.loop.hurry(group.group_id for group in self.loop.dirty)
 
         # 2. Send the shared heartbeats of busy groups, and give up the leadership checks that have had no answer.
+        if self._pauses_at_ticks and not (self._was_fast_ticking or self.loop.fast_tick_is_scheduled):
+            self._tick_busy(self.loop.busy, others_busy=False)
+        self._was_fast_ticking = False
         if self.loop.busy and self.ticks % self._renewal_ticks == 0:
             self._renew()
         self._refuse(self._checks.tick())
@@ -324,25 +331,29 @@ class MultiRaftHost:
         such leaders. `fast_ticking` holds those that have proposed since the last fast tick or wait for a commit.
         While any group of this host proposes, the other leaders simply stay busy, so only those need a tick.
         """
-        host_is_busy = self.loop.appended
-        self.loop.appended = False
-        due = self.loop.fast_ticking if host_is_busy else self.loop.fast_ticking | self.loop.busy
-        for group in list(due):
+        loop = self.loop
+        host_is_busy = loop.appended or self._pauses_at_ticks
+        loop.appended = False
+        self._was_fast_ticking = True
+        self._tick_busy(loop.fast_ticking if host_is_busy else loop.fast_ticking | loop.busy, others_busy=host_is_busy)
+        loop.fast_tick_is_scheduled = False
+        if loop.fast_ticking or (loop.busy and not self._pauses_at_ticks):
+            self._start_fast_ticks()
+
+    def _tick_busy(self, groups: Iterable[Group], *, others_busy: bool) -> None:
+        for group in list(groups):
             if group.removed:
                 self._forget_busy(group)
                 continue
             node = group.node
-            stays_busy = node.fast_tick(others_busy=host_is_busy)
+            stays_busy = node.fast_tick(others_busy=others_busy)
             if not stays_busy:
                 self._forget_busy(group)
                 if node.has_ready():  # It has queued the entries that it had held back.
                     self.loop.mark(group)
-            elif host_is_busy and node.state.log.committed == node.state.log.last_index():
+            elif others_busy and node.state.log.committed == node.state.log.last_index():
                 # It waits for no commit, so it needs no fast tick before its next proposal or a pause of the host.
                 del self.loop.fast_ticking[group]
-        self.loop.fast_tick_is_scheduled = False
-        if self.loop.fast_ticking or self.loop.busy:
-            self._start_fast_ticks()
 
     def _forget_busy(self, group: Group) -> None:
         self.loop.fast_ticking.pop(group, None)

@@ -30,7 +30,7 @@ again. The term may therefore have changed by the time of `advance`, which then 
 See docs/internals/raft.md.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from nokv.cluster.raft.confchange import ConfChange, ConfChangeV2, encode_conf_change
@@ -207,6 +207,10 @@ class RawNode:
             if has_paused:
                 self.core.replication.pause()
         return thrift.busy
+
+    def spare_instead(self, members: Collection[int]) -> None:
+        """Ask a busy leader to spare these members instead, so that it sends to the same processes as other groups."""
+        self.core.replication.thrift.spare_instead(members)
 
     def hear_leader(self, term: int) -> bool:
         """Report that the leader of `term` is alive. Return True if this member follows it, and is awake.

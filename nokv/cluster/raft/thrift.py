@@ -6,7 +6,7 @@ A commit needs only a quorum, and a member handles several small entries at near
 delay of a message, so this does not affect safety.
 
 A *fast tick* is a call that the driver makes every few milliseconds while proposals arrive. The leader is *busy* from a
-proposal until a fast tick finds that proposals have paused. A busy leader sends each entry to the members that made the
+proposal until the driver finds that proposals have paused. A busy leader sends each entry to the members that made the
 last commit, and holds it back from the others, the *spared* members, until the next *release*.
 """
 
@@ -114,6 +114,18 @@ class Thrift:
             if progress.match < committed:
                 spared.append(node_id)
         self.spared = spared
+
+    def spare_instead(self, members: Collection[int]) -> None:
+        """Spare these members instead of the present ones, if the others form a quorum that keeps up."""
+        state = self._state
+        keeping_up = {
+            node_id: 1
+            for node_id, progress in state.progress.items()
+            if node_id not in members and progress.state is _REPLICATE and progress.match >= self.released
+        }
+        keeping_up[state.id] = 1
+        if self.spared and state.membership.committed(keeping_up) > 0:
+            self.spared = members
 
     def release(self) -> None:
         """Let every member have the entries that were held back so far."""

@@ -81,10 +81,7 @@ FINISH_WRITES_S = 1.5  # answering the accepted writes
 STOP_GRACE_S = 0.5  # ending the server's calls
 
 FAST_TICK_S = 0.005
-"""The shortest fast tick interval. It is long enough that one steady writer keeps a leader busy.
-
-See docs/internals/raft.md.
-"""
+"""The shortest fast tick interval. A commit that takes longer counts as stalled (docs/internals/raft.md)."""
 
 
 def end_process(error: BaseException) -> None:
@@ -357,6 +354,7 @@ class StoreNode:
             shared_checks=True,
             fast_tick_s=FAST_TICK_S,
             fast_tick_s_max=config.tick_interval_s * options.election_ticks / 3,
+            pauses_at_ticks=True,
             history=LeaderHistory("store", self.clock.time_ms),
         )
         # Subtract one tick, because the first tick of an election timeout may come immediately.

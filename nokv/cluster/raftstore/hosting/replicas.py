@@ -44,7 +44,7 @@ from nokv.rpc.region import Region, RegionState
 
 logger = logging.getLogger("nokv.raftstore")
 
-HELD_FAST_TICKS_MAX = 10
+HELD_FAST_TICKS_MAX = 32
 """A busy leader holds entries back from the members outside its quorum for this many fast ticks (raft/thrift.py).
 
 No client waits for them there, because watchers wait at the leader, and a follower read fetches what it needs.

@@ -117,6 +117,7 @@ class Node:
             on_fatal=self._fatal,
             on_unknown_group=self._unknown,
             shared_checks=cluster.shared_checks,
+            pauses_at_ticks=cluster.pauses_at_ticks,
             rest_ticks=cluster.rest_ticks,
             rests_while_awake=not cluster.quiet_after_ticks,
         )
@@ -141,7 +142,10 @@ class Node:
             applied=machine.applied_index,
             max_inflight_msgs=16,
             quiet_after_ticks=self.cluster.quiet_after_ticks,
-            **dict.fromkeys(("thrifty", "skip_bcast_commit", "tell_commit_in_pauses"), self.cluster.thrifty),
+            **dict.fromkeys(("thrifty", "skip_bcast_commit"), self.cluster.thrifty),
+            tell_commit_in_pauses=self.cluster.thrifty and not self.cluster.pauses_at_ticks,
+            appends_as_heartbeats=self.cluster.pauses_at_ticks,
+            held_fast_ticks_max=32 if self.cluster.pauses_at_ticks else 3,
         )
         rng = random.Random(self.cluster.seed * 1000 + self.node_id * 100 + group_id)
         self.host.add_group(group_id, RawNode(config, storage, rng.randrange), machine)
@@ -169,7 +173,9 @@ class HostCluster:
         thrifty: bool = False,
         shared_checks: bool = False,
         rest_ticks: int = 1,
+        pauses_at_ticks: bool = False,
     ) -> None:
+        self.pauses_at_ticks = pauses_at_ticks
         self.rest_ticks = rest_ticks
         self.shared_checks = shared_checks
         self.thrifty = thrifty

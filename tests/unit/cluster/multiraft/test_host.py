@@ -12,7 +12,7 @@ from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import InvariantError, UsageError
 from tests.support.fakes.files import CrashFiles
-from tests.unit.cluster.multiraft.cluster import HostCluster, Machine, Node
+from tests.unit.cluster.multiraft.cluster import TICK_S, HostCluster, Machine, Node
 
 
 def test_elect_and_replicate() -> None:
@@ -438,3 +438,43 @@ def test_a_thrifty_leader_spares_syncs_and_needs_no_tick_to_catch_up() -> None:
     events = cluster.loop.events
     cluster.loop.run_for(1.0)
     assert cluster.loop.events == events  # the fast ticks have stopped
+
+
+def store_like(groups: int) -> tuple[HostCluster, Node]:
+    """Return a cluster with the thrift of stores, and its node 1, which leads all groups and has just become busy."""
+    cluster = HostCluster(groups=groups, thrifty=True, pauses_at_ticks=True)
+    cluster.network.delay_s = (0.0004, 0.0006)  # No commit takes a whole fast tick.
+    leader = cluster.nodes[1]
+    for group_id in cluster.groups:
+        leader.host.campaign(group_id)
+    cluster.loop.run_for(3 * TICK_S)
+    for group_id in cluster.groups:
+        leader.host.propose(group_id, b"first")
+    cluster.loop.run_for(TICK_S / 2)
+    for node in cluster.nodes.values():
+        node.log.syncs = 0
+    return cluster, leader
+
+
+def test_with_pauses_at_ticks_a_slow_writer_keeps_its_leader_busy_until_a_tick_brings_nothing() -> None:
+    cluster, leader = store_like(groups=1)
+    for i in range(20):
+        leader.host.propose(1, b"%d" % i)
+        cluster.loop.run_for(0.7 * TICK_S)  # This is several fast ticks.
+    assert len(leader.machines[1].applied) == 21
+    assert cluster.nodes[2].log.syncs + cluster.nodes[3].log.syncs < 25
+    cluster.loop.run_for(3 * TICK_S)
+    assert not leader.host.node(1).busy
+    assert [len(node.machines[1].applied) for node in cluster.nodes.values()] == [21] * 3
+
+
+def test_the_groups_of_one_cycle_spare_the_same_process() -> None:
+    cluster, leader = store_like(groups=4)
+    for group_id in cluster.groups:
+        leader.host.node(group_id).spare_instead([2 + group_id % 2])
+    for i in range(5):
+        for group_id in cluster.groups:
+            leader.host.propose(group_id, b"%d" % i)
+        cluster.loop.run_for(TICK_S / 5)
+    assert [len(machine.applied) for machine in leader.machines.values()] == [6] * 4
+    assert sorted(cluster.nodes[node_id].log.syncs for node_id in (2, 3)) == [0, 5]

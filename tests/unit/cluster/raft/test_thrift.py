@@ -119,6 +119,19 @@ def test_who_forwards_a_proposal_does_not_wait(busy, size, lag):
     assert missing(cluster) == lag
 
 
+def test_another_member_is_spared_only_if_the_rest_is_a_quorum_that_keeps_up(busy):
+    cluster = busy(held_fast_ticks_max=100)
+    for members, lag in (([2, 3], [0, 1]), ([2], [1, 0])):
+        cluster[1].raw.spare_instead(members)
+        cluster.propose(b"a")
+        assert missing(cluster) == lag
+    cluster.crash(2)
+    cluster.propose(bytes(HELD_BYTES_MAX))  # Member 2 does not acknowledge this release.
+    cluster[1].raw.spare_instead([3])
+    cluster.propose(b"last")
+    assert cluster[1].data[-1] == b"last"
+
+
 def test_who_forwards_a_read_does_not_wait(busy):
     cluster = busy(reads_ask_quorum=True)
     cluster.propose(b"a")
