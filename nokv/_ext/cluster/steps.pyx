@@ -7,6 +7,9 @@ records than fences, and must not count versions. docs/internals/formats/mvcc.md
 
 A step that this loop completes is called *usual* here, and any other *unusual*. A key is *overtaken* if another transaction
 has committed it since the step's `start_ts`.
+
+A step does not see the records of earlier steps of its group, with one exception: a PREWRITE may lock a key that a COMMIT
+has just released. One transaction after another can thus write the same key, with one log entry each.
 """
 
 cimport cython
@@ -87,6 +90,7 @@ cdef class GroupRun:
     cdef readonly list results      # the packed answer of each step so far
     cdef readonly set written
     cdef readonly set exclusive     # the written keys that no later step may overwrite
+    cdef readonly dict released     # key -> (commit_ts, commit record), if the last step that wrote the key was a COMMIT
     cdef public uint64_t newest_ts
     cdef public uint64_t commit_ts  # the earliest timestamp at which a record becomes visible, or 0
     # These are valid during `run_usual`.
@@ -104,6 +108,7 @@ cdef class GroupRun:
         self.results = []
         self.written = set()
         self.exclusive = set()
+        self.released = {}
         self.newest_ts = newest_ts
 
     def run_usual(self, steps not None, Store core not None, tuple families not None, locked not None, promoted_get,
@@ -162,7 +167,7 @@ cdef class GroupRun:
 
         # 1. The engine does not have the records of the earlier steps yet, so their keys cannot be checked here.
         for key, _ in mutations:
-            if key in self.written:
+            if key in self.written and not (kind == PREWRITE and key in self.released):
                 return UNUSUAL_STEP
 
         # 2. Check the keys, and add the records.
@@ -200,6 +205,8 @@ cdef class GroupRun:
             self.written.add(key)
             if kind != COMMIT_AT_ONCE:
                 self.exclusive.add(key)
+            if kind == PREWRITE:
+                self.released.pop(key, None)
         self.newest_ts = max(self.newest_ts, start_ts, ts if visible else 0)
         if visible and ts and (self.commit_ts == 0 or ts < self.commit_ts):
             self.commit_ts = ts
@@ -245,15 +252,22 @@ cdef class GroupRun:
         cdef bytes target_bytes = PyBytes_FromStringAndSize(NULL, size)
         cdef uint8_t* target = <uint8_t*>PyBytes_AS_STRING(target_bytes)
         cdef Slice sought
-        cdef uint64_t trailer, ts, last_ts = 0, long_value_ts = 0, expires_ms
-        cdef bint seen_entry = False, seen_commit = False, ended_early = False, has_expired
+        cdef uint64_t trailer, ts, last_ts = 0
+        cdef bint seen_entry = False, ended_early = False
         cdef int state = FREE, kind
-        value = None
+        cdef bytes newest = None    # the key's newest commit record, if there is one and its value is needed
 
-        # 1. Seek to the key's newest record, unless it is locked.
+        # 1. Seek to the key's newest record in the engine, unless it is locked. If this group has released it, the
+        # engine still has that lock, and lacks the newest commit.
         target[0] = self.write_family
         put_encoded(target + 1, <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
-        if self.locked and target_bytes[1:prefix_size] in self.locked:
+        if key in self.released:
+            ts, newest = self.released[key]
+            if ts == start_ts or write_start_ts(<const uint8_t*>PyBytes_AS_STRING(newest)) == start_ts:
+                return UNUSUAL
+            if ts > start_ts:
+                state = OVERTAKEN
+        elif self.locked and target_bytes[1:prefix_size] in self.locked:
             return UNUSUAL
         put_timestamp(target + prefix_size, TS_MAX)
         put_trailer(target + prefix_size + TIMESTAMP_BYTES, self.sequence, SEEK_KIND)
@@ -275,17 +289,8 @@ cdef class GroupRun:
                     kind = write_kind(c.value.data)
                     if kind != WRITE_PUT and kind != WRITE_DELETE:
                         return UNUSUAL
-                    if not seen_commit and digest is not None and kind == WRITE_PUT:
-                        expires_ms = write_expires_ms(c.value.data)
-                        has_expired = 0 < expires_ms <= commit_ts >> LOGICAL_BITS
-                        if not has_expired:
-                            if write_is_inline(c.value.data):
-                                value = c.value.data[write_header_size(c.value.data):c.value.size]
-                            else:
-                                long_value_ts = write_start_ts(c.value.data)
-                                if not long_value_ts:
-                                    return UNUSUAL
-                    seen_commit = True
+                    if newest is None and digest is not None:
+                        newest = c.value.data[:c.value.size]
                     if ts < start_ts:
                         break
                     if ts == start_ts or write_start_ts(c.value.data) == start_ts:
@@ -301,16 +306,20 @@ cdef class GroupRun:
         if ended_early and self.read(self.write_family, key_at(key, start_ts)) is not None:
             return UNUSUAL
 
-        # 3. Compare the value. It is in the record, in the family `default`, or among the promoted data.
-        if digest is None:
-            return state
-        if long_value_ts:
-            value = self.read(self.default_family, key_at(key, long_value_ts))
-            if value is None:
-                return UNUSUAL
-        elif not seen_commit:
-            value = self.promoted_get(key)
-        return state if self.digest_of(value) == digest else UNUSUAL
+        # 3. Compare the value.
+        return state if digest is None or self.has_digest(key, newest, digest, commit_ts) else UNUSUAL
+
+    cdef bint has_digest(self, bytes key, bytes newest, bytes digest, uint64_t commit_ts) except -1:
+        """Compare the key's value at `commit_ts`. It is in its `newest` commit record, in `default`, or among the promoted data."""
+        if newest is None:
+            return self.digest_of(self.promoted_get(key)) == digest
+        cdef const uint8_t* record = <const uint8_t*>PyBytes_AS_STRING(newest)
+        if write_kind(record) == WRITE_DELETE or 0 < write_expires_ms(record) <= commit_ts >> LOGICAL_BITS:
+            return self.digest_of(None) == digest
+        if write_is_inline(record):
+            return self.digest_of(newest[write_header_size(record):]) == digest
+        value = self.read(self.default_family, key_at(key, write_start_ts(record))) if write_start_ts(record) else None
+        return value is not None and self.digest_of(value) == digest
 
     cdef inline object read(self, uint8_t family, bytes key):
         return self.core.read(family, key, self.sequence, None, 0)
@@ -368,16 +377,17 @@ cdef class GroupRun:
     cdef bint commit(self, mutations, uint64_t start_ts, uint64_t commit_ts, bint records_outcome) except -1:
         """Turn the locks into commit records. Return False, and add nothing, unless every key has a lock that allows it."""
         cdef list records = []
-        cdef bytes key, encoded, record
+        cdef bytes key, record
         for key, _ in mutations:
-            encoded = lock_key(key)
-            lock = self.read(self.lock_family, encoded)
+            lock = self.read(self.lock_family, lock_key(key))
             record = None if lock is None else committed_lock(lock, start_ts, commit_ts)
             if record is None:
                 return False
-            records.append((WRITE, key_at(key, commit_ts), record))
-            records.append((LOCK, encoded, None))
-        self.records.extend(records)
+            records.append((key, record))
+        for key, record in records:
+            self.add(WRITE, key_at(key, commit_ts), record)
+            self.add(LOCK, lock_key(key), None)
+            self.released[key] = (commit_ts, record)
         if records_outcome:
             first_key = mutations[0][0]
             self.add(LOCK, key_at(first_key, start_ts), outcome_record(start_ts, commit_ts, secondaries=()))

@@ -11,7 +11,7 @@ A *step* is a command of a transaction, such as a prewrite or a commit. A write 
 its place in a `WriteState`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import ClassVar, Protocol
@@ -199,6 +199,10 @@ class WriteRequest(KvRequest):
             self.keys = written_keys(self.commands)
         return self.keys
 
+    def dated_keys(self) -> Iterable[bytes]:
+        """Return the keys that this dated write may give another value. A step that only commits a lock has none."""
+        return self.touched_keys()
+
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class StepRequest(WriteRequest):
@@ -218,6 +222,9 @@ class StepRequest(WriteRequest):
         if self.keys is None:
             self.keys = set(self.step.keys)
         return self.keys
+
+    def dated_keys(self) -> Iterable[bytes]:
+        return (key for part in self.step.parts if part.is_dated for key in part.keys)
 
 
 class Replies:

@@ -71,7 +71,7 @@ class RegionStore:
         self.topology = RegionTopology(router, self.merges, runtime)
         self.outbox = EventOutbox(storage.db, storage.meta, runtime.diagnostics)
 
-        checked_reads = CheckedReads(host, timestamps, runtime)
+        checked_reads = CheckedReads(host, timestamps, runtime, self.cleanup)
         self.admission = Admission(router, timestamps, runtime, self.cleanup, self.watchers, checked_reads)
         self.meter = Meter()
         self.activity = RequestActivity(self.meter, runtime.clock)

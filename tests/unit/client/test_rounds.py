@@ -149,6 +149,30 @@ async def riding(stage):
     assert not lock_records(stage)
 
 
+async def the_same_keys_again(stage):
+    """A transaction does not wait for a round that removes the locks of the one before it."""
+    db, other = await stage.client(), await stage.client()
+    stage.sim.links.delay = lambda: 0.0002
+    await db.put(A, b"0")
+    entries = stage.log_work()[0]
+    for number in range(1, 21):
+        await db.run(adding(A, Z))
+        assert await other.get(Z) == b"%d" % number and await other.get_many([A, Z]) == [b"%d" % number] * 2
+    assert stage.locks() == [A, Z] and stage.log_work()[0] - entries == 40 and db.stats["retries"] == 0
+    await stage.cleaned_up(db)
+    assert not lock_records(stage) and await other.get_many([A, Z]) == [b"20"] * 2
+
+    # Where the next transaction cannot follow in the same entry, it waits instead, and still needs one attempt.
+    costs = Costs(stage, db)
+    await db.get_versioned(A)
+
+    async def twice():
+        await db.run(adding(A, Z))
+        await db.run(adding(A, Z))
+
+    assert (await costs.of(twice))[0] == ["read", "PREWRITE"] * 2
+
+
 async def own_locks(stage):
     """No request meets the locks of a finished commit, although they stay until the next tick."""
     db = await stage.client()
@@ -412,7 +436,8 @@ async def round_trips(stage):
             began_s = loop.time()
             await call()
             times_s.append(loop.time() - began_s)
-        assert round(sorted(times_s[4:])[4] / 0.06) <= most, times_s
+        # A few calls in every two seconds take a round trip more, which is up to half of them at this pace.
+        assert round(sorted(times_s[4:])[2] / 0.06) <= most, times_s
 
 
 async def a_distant_coordinator(stage):
@@ -498,6 +523,7 @@ async def expect_behind_a_slow_coordinator(stage):
         reads,
         commits,
         riding,
+        the_same_keys_again,
         own_locks,
         outcomes_stay_for_the_last_key,
         cleanup_follows_a_split,

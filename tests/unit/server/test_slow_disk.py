@@ -205,7 +205,8 @@ def test_a_cold_scan_is_repeated_only_for_a_client_that_has_fallen_behind(leader
 
 
 def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
-    checked, peer = CheckedReads(leader, leader, leader), SimpleNamespace(applier=leader.applier, requests=leader.queue)
+    checked = CheckedReads(leader, leader, leader, SimpleNamespace(commits={}))
+    peer = SimpleNamespace(applier=leader.applier, requests=leader.queue)
     assert checked.values([peer], [b"a"], 1000, may_load=False) == []
     get = leader.get(b"a")
     leader.settle()

@@ -284,12 +284,15 @@ class Admission:
                 gate.wait(partial(self._leave_gate, request, message, gate))
                 return
             self._timestamps.check_read(request.read_ts, peer.applied.max_ts)
+        is_checked = not request.read_ts and request.all_gets and self._checked.takes(peer)
         if self._cleanup.commits:
-            is_deferred = self._defer_read(request, message)
+            keys = self._cleanup.keys_of(request)
+            blocked = self._cleanup.unreadable(keys) if is_checked else keys
+            is_deferred = self._cleanup.defer(blocked, partial(self._resume, request, message))
             if is_deferred:
                 return
-        if not request.read_ts and request.all_gets and self._checked.takes(peer):
-            self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._resume, request, message)))
+        if is_checked:
+            self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._queue_read, request, message)))
         else:
             self._queue(request, peer)
 
@@ -302,13 +305,13 @@ class Admission:
                 error = Busy("no coordinator answers, so this store cannot check the timestamp")
             self._resume(request, message, refusal=error)
             return
-        is_deferred = self._defer_read(request, message)
+        self._queue_read(request, message)
+
+    def _queue_read(self, request: ReadRequest, message: RegionCommands) -> None:
+        """Pass a read that has waited to its region, once committed transactions have released its keys."""
+        is_deferred = self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, message))
         if not is_deferred:
             self._resume(request, message)
-
-    def _defer_read(self, request: ReadRequest, message: RegionCommands) -> bool:
-        """Put off a read until committed transactions have released its keys. Return False if they hold none."""
-        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, message))
 
     # -- both ---------------------------------------------------------------------------------------------------------
     def _has_reached(self, timestamp: int, peer: StorePeer) -> bool:
@@ -369,7 +372,7 @@ class Admission:
             read = SpanningRead(self._router, self._diagnostics, request, stream, regions)
             keys = cast("list[bytes]", request.reads)
             if self._cleanup.commits:
-                is_deferred = self._cleanup.defer(keys, partial(self._checked.add, read))
+                is_deferred = self._cleanup.defer(self._cleanup.unreadable(keys), partial(self._checked.add, read))
                 if is_deferred:
                     return
             self._checked.add(read)
@@ -421,7 +424,7 @@ class Admission:
                 request.reply(request, DeadlineExceeded("the deadline passed before anything was proposed"), b"", 0)
 
         if self._cleanup.commits:
-            is_deferred = self._defer_until_released(request, request.step.keys, resume)
+            is_deferred = self._defer_until_released(request, spanning.blocked_keys(), resume)
             if is_deferred:
                 return
         spanning.submit()

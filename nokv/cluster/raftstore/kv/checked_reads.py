@@ -11,7 +11,7 @@ with a new confirmation.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, cast
 
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
@@ -21,6 +21,7 @@ from nokv.cluster.raft.config import ReadMode
 from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.cluster.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnostics
 from nokv.cluster.raftstore.key_loads import KeyLoad
+from nokv.cluster.raftstore.locks.cleanup import CommitCleanup
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.replica.reads import NEVER_MS
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
@@ -51,12 +52,15 @@ class CheckedRead(Protocol):
 class CheckedReads:
     """The reads of one store that have arrived in this iteration."""
 
-    def __init__(self, host: MultiRaftHost, timestamps: HeardTimestamps, runtime: Runtime) -> None:
+    def __init__(
+        self, host: MultiRaftHost, timestamps: HeardTimestamps, runtime: Runtime, cleanup: CommitCleanup
+    ) -> None:
         self.is_cold = False
         """True from a miss until `will_miss` finds its keys in memory."""
         self._host = host
         self._timestamps = timestamps
         self._runtime = runtime
+        self._cleanup = cleanup
         self._waiting: list[CheckedRead] = []
         # For each replica, the keys that writes in flight may touch, or None for all. It is valid during one flush.
         self._unsettled: dict[StorePeer, set[bytes] | None] = {}
@@ -157,7 +161,21 @@ class CheckedReads:
                 # A value may have expired. It may be reported as absent only after an entry in the log has advanced the
                 # region's time, or the next leader could show it again. The ordinary read proposes that entry.
                 return []
+        if self._cleanup.commits and not self._cleanup.commits.keys().isdisjoint(keys):
+            self._take_from_locks(peers, keys, values)
         return values
+
+    def _take_from_locks(
+        self, peers: Sequence[StorePeer], keys: Sequence[bytes], values: list[bytes | KeyLocked | None]
+    ) -> None:
+        """Replace the locks among `values` whose transactions have committed with the values that they hold."""
+        for position, locked in enumerate(values):
+            if isinstance(locked, KeyLocked):
+                _, record = cast("tuple[bytes, bytes]", locked.lock)
+                if committed := self._cleanup.value_in(keys[position], record):
+                    values[position], commit_ts = committed
+                    for peer in peers:  # A write that depends on this value must commit above it.
+                        peer.requests.writes.newest_ts = max(peer.requests.writes.newest_ts, commit_ts)
 
 
 class RegionRead:

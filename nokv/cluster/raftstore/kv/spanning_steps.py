@@ -7,8 +7,9 @@ A *step* is a command of a transaction, such as a prewrite. A *part* is a reques
 *Piggybacks* are the waiting steps of earlier clean-ups, which share a part's log entry.
 """
 
+from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from nokv._ext.cluster.command import pack_results, unpack_results
 from nokv._ext.cluster.transaction import done_ts
@@ -38,6 +39,24 @@ class SpanningSteps:
         self._commits: list[tuple[LocalCommit, int, int]] = []
         self._left = 1  # the answers that are missing, and one for `submit` itself
         self._commit_ts = 0
+
+    def blocked_keys(self) -> list[bytes]:
+        """Return the keys that earlier commits must have released before `submit`.
+
+        That is not necessary for a prewrite in a group. The key's commit comes before it in that group or in an earlier
+        one, and the compiled loop lets it follow (nokv/_ext/cluster/steps.pyx).
+        """
+        commits, blocked = self._cleanup.commits, []
+        for step, region_id in zip(self._steps, self._regions, strict=True):
+            blocked += [key for key in step.keys if key in commits and not self._follows(step, key, region_id)]
+        return blocked
+
+    def _follows(self, step: Step, key: bytes, region_id: int) -> bool:
+        if not isinstance(step, Prewrite) or step.waits_for_locks or not self._cleanup.may_follow(key):
+            return False
+        peer = self._router.find(region_id)
+        is_same_region = self._cleanup.commits[key].regions[key] == region_id
+        return is_same_region and peer is not None and peer.requests.writes.steps.is_compiled
 
     def submit(self) -> None:
         """Queue the steps of each region as one group, together with the steps of the clean-up that wait there."""
@@ -72,7 +91,7 @@ class SpanningSteps:
                 regions[key] = self._regions[end]
             end += 1
         if regions.keys() == {primary.primary, *(primary.secondaries or ())}:
-            commit = LocalCommit(primary.start_ts, regions)
+            commit = LocalCommit(primary.start_ts, regions, cast("Sequence[Prewrite]", steps[first:end]))
             self._commits.append((commit, first, end))
             self._cleanup.begin(commit)
 

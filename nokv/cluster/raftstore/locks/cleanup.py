@@ -4,8 +4,11 @@ A *step* is a command of a transaction, and a key's *outcome* is a record that t
 
 Once all its keys are locked, a parallel commit is committed. The steps that are left are *piggybacked*: they share the
 log entry of the next steps in their region, or go alone after a few ticks. Each key is committed with an outcome of its
-own, so the keys need no order, and the outcomes are forgotten when all keys are committed. A request for a key that is
-still locked has these steps sent at once, and waits for them.
+own, so the keys need no order, and the outcomes are forgotten when all keys are committed.
+
+A request for a key that is still locked has these steps sent at once, and waits for them. That costs a round of
+consensus, which the next transaction on the key is spared: a get takes the value from the lock (`value_in`), and a
+prewrite follows the key's commit in the same entry (`may_follow`).
 
 Nothing here is needed for safety. If the store dies, readers find all locks and finish the commit. One thread.
 """
@@ -16,8 +19,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from nokv._ext.cluster.command import unpack_results
+from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX
 from nokv._ext.cluster.transaction import done_ts
-from nokv.cluster.mvcc.requests import CommitLocks, Forget, LockRanges, Step, decode_answer
+from nokv.cluster.mvcc.locks import KIND_PUT, decode_lock
+from nokv.cluster.mvcc.requests import CommitLocks, Forget, LockRanges, Prewrite, Step, decode_answer
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest, Reply, StepRequest, WriteRequest
 from nokv.errors import NoKVError
@@ -38,11 +43,21 @@ class LocalCommit:
     start_ts: int
     regions: dict[bytes, int]
     """The region of each key."""
+    prewrites: Sequence[Prewrite] = ()
+    commit_ts: int = 0
+    """The timestamp at which the transaction has committed. It is 0 until all keys are locked."""
     locks: int = 0
     """The number of keys that are not committed yet. It is 0 until all are locked."""
     urgent: bool = False
     """True if another request needs one of the keys."""
     waiters: list[Callable[[], None]] = field(default_factory=list)
+
+    @property
+    def is_readable(self) -> bool:
+        """True if the transaction has committed, and its locks hold values that are short and never expire."""
+        values = (value for step in self.prewrites for _, value in step.mutations if value is not None)
+        expires = any(step.expiries for step in self.prewrites)
+        return self.commit_ts != 0 and not expires and all(len(value) <= SHORT_VALUE_MAX for value in values)
 
 
 Piggyback = tuple[Step, LocalCommit]
@@ -72,16 +87,18 @@ class CommitCleanup:
     # -- the life of a commit -----------------------------------------------------------------------------------------
     def begin(self, commit: LocalCommit) -> None:
         """Note a commit whose prewrites are being submitted. `end` must follow."""
-        if not self.commits.keys().isdisjoint(commit.regions):
-            commit.urgent = True  # others may queue behind it unnoticed
         for key in commit.regions:
-            self.commits.setdefault(key, commit)
+            if key not in self.commits or self.may_follow(key):
+                self.commits[key] = commit
+            else:
+                commit.urgent = True  # others may queue behind it unnoticed
 
     def end(self, commit: LocalCommit, commit_ts: int) -> None:
         """Take over a commit that has locked all its keys. If `commit_ts` is 0, it is left to its client."""
         if not commit_ts:
             self._release(commit)
             return
+        commit.commit_ts = commit_ts
         commit.locks = len(commit.regions)
         for key, region_id in commit.regions.items():
             self.commits[key] = commit
@@ -107,6 +124,24 @@ class CommitCleanup:
             self._schedule(commit.waiters.pop(0))
 
     # -- requests for locked keys -------------------------------------------------------------------------------------
+    def may_follow(self, key: bytes) -> bool:
+        """Return True if the commit that holds `key` has all its locks, and no other request waits for it."""
+        commit = self.commits[key]
+        return commit.commit_ts != 0 and not commit.urgent
+
+    def unreadable(self, keys: Collection[bytes]) -> list[bytes]:
+        """Return those of the keys that a commit holds, and for which `value_in` will have no value."""
+        return [key for key in keys if key in self.commits and not self.commits[key].is_readable]
+
+    def value_in(self, key: bytes, record: bytes) -> tuple[bytes | None, int] | None:
+        """Return the value in the key's lock and its commit timestamp, or None unless it is known to be committed."""
+        commit, lock = self.commits.get(key), decode_lock(record)
+        if commit is None or not commit.commit_ts or commit.start_ts != lock.start_ts:
+            return None
+        if lock.value_expires_ms or (lock.kind == KIND_PUT and lock.value is None):
+            return None
+        return lock.value, commit.commit_ts
+
     def defer(self, keys: Collection[bytes], resume: Callable[[], None]) -> bool:
         """Arrange to call `resume` when the finished commits have released `keys`. Return False if none holds one."""
         if self.commits.keys().isdisjoint(keys):

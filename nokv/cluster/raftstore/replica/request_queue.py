@@ -199,7 +199,7 @@ class RequestQueue:
             return None
         keys: set[bytes] = set()
         for write in self.writes.unsettled():
-            keys |= write.touched_keys()
+            keys.update(write.dated_keys())
         return keys
 
     def defer(self, resume: Callable[[], None]) -> bool:

@@ -131,6 +131,11 @@ class StepQueue:
     def has_requests(self) -> bool:
         return bool(self.waiting or self.waiting_plain or self._parked)
 
+    @property
+    def is_compiled(self) -> bool:
+        """True if the compiled loop carries out the usual steps of this region."""
+        return not (self.counts or self._applier.counts_versions or self._applier.view.ranges.records)
+
     def concerns(self, plain: list[WriteRequest]) -> bool:
         """Return True if steps wait, or if these plain writes may meet a step, a lock, a drop or a fence."""
         ranges = self._applier.view.ranges
@@ -345,7 +350,7 @@ class StepQueue:
     def _run_usual(self, run: GroupRun, steps: Sequence[Step], decided: Decisions) -> None:
         """Carry out the next steps of `run` in the compiled loop, which stops at a lock or a conflict."""
         applier = self._applier
-        if len(run.results) < len(steps) and not self.counts and not applier.counts_versions:
+        if len(run.results) < len(steps) and self.is_compiled:
             oldest_ts = applier.collected_ts
             spans = applier.state.undated  # the periods of writes without a coordinator (meta/undated.py)
             if spans:  # `_answer_of` decides about the transactions that began before the last span had ended
@@ -364,7 +369,7 @@ class StepQueue:
         if not written.isdisjoint(keys):
             checks = step.checks if isinstance(step, WriteStep) else None
             for key in checks or ():
-                if key in written:
+                if key in written and key not in run.released:  # It may have read the released value.
                     run.results.append(encode_answer(Answer(Outcome.CONFLICT, key=key)))
                     return
             overwrites = checks is not None and isinstance(step, CommitAtOnce)

@@ -11,6 +11,8 @@ from nokv.cluster.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.mvcc.requests import (
     CommitAtOnce,
+    CommitLocks,
+    Prewrite,
     Records,
     StepKind,
     carry_out,
@@ -63,6 +65,12 @@ def random_step(rng, db, now_ts, earlier):
     return step
 
 
+def write(db, records):
+    for family, key, value in records:
+        handle = db.family(FAMILIES[family])
+        handle.delete(key) if value is None else handle.put(key, value)
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_the_compiled_steps_write_and_answer_the_same(tmp_path, seed):
     rng, now_ts, earlier, usual, locked = random.Random(seed), 1000 * MS, [], Counter(), LockedKeys()
@@ -87,9 +95,7 @@ def test_the_compiled_steps_write_and_answer_the_same(tmp_path, seed):
                 assert run.newest_ts == max(now_ts, run.commit_ts, step.start_ts)
             else:
                 assert not run.records and not run.written and run.newest_ts == now_ts
-            for family, key, value in records:
-                handle = db.family(FAMILIES[family])
-                handle.delete(key) if value is None else handle.put(key, value)
+            write(db, records)
             if number % 300 == 150:
                 db.flush()
             if rng.random() < 0.03:  # as the sweep of an expired key does
@@ -97,6 +103,52 @@ def test_the_compiled_steps_write_and_answer_the_same(tmp_path, seed):
                     db.family("write").delete(key)
             now_ts = max(now_ts, answer.ts if records else 0) + rng.choice([0, 1, MS])
     assert len(usual) == 4 and min(usual.values()) > 10
+
+
+def test_a_prewrite_behind_a_commit_in_one_run_does_what_it_would_do_after_it(tmp_path):
+    rng, now_ts, earlier, followed, locked = random.Random(5), 1000 * MS, [], 0, LockedKeys()
+    with nokv.open(tmp_path / "db") as db:
+        for name in MVCC_FAMILIES:
+            db.family(name, create=True)
+        view = RegionView(db)
+        for _ in range(600):
+            # 1. Choose a commit of all locks of one transaction, and a prewrite that may have read what they hold.
+            steps, values = [], {}
+            if locks := list(scan_locks(db)):
+                _, lock = rng.choice(locks)
+                keys = [(key, None) for key, other in locks if other.start_ts == lock.start_ts]
+                steps.append(CommitLocks(lock.start_ts, keys, commit_ts=now_ts + rng.randrange(3)))
+                values = {
+                    key: value for one in earlier if one.start_ts == lock.start_ts for key, value in one.mutations
+                }
+            writes = [(key, rng.choice([None, rng.randbytes(9), rng.randbytes(1025)])) for key in rng.sample(KEYS, 2)]
+            step = Prewrite(now_ts + rng.randrange(-3, 3), writes, primary=b"a", lock_ttl_ms=1, secondaries=[])
+            step.expiries = {
+                key: now_ts // MS + rng.randrange(3) for key, value in writes if value and rng.random() < 0.3
+            }
+            if rng.random() < 0.8:
+                step.checks = {key: digest_of(values[key]) for key, _ in writes if key in values}
+                step.checks |= {key: digest_of(b"stale") for key in step.checks if rng.random() < 0.1}
+                step.after_ts = rng.choice([0, now_ts, now_ts + 2])
+            steps.append(rng.choice(earlier[-3:]) if earlier and rng.random() < 0.2 else step)
+            earlier.append(steps[-1])
+
+            # 2. Run both together, and then one after the other.
+            locked.load(db)
+            run, expected, answers = GroupRun([], now_ts), Records(), []
+            carry_out_usual(run, steps, view, locked, collected_ts=0, now_ms=0)
+            for step in steps:
+                records = Records()
+                answer = carry_out(step, view, records, next_ts=now_ts + 1, collected_ts=0, start=b"", end=b"")
+                write(db, records)
+                now_ts = max(now_ts, answer.ts, step.start_ts) if records else now_ts
+                if len(answers) < len(run.results):
+                    answers.append(encode_answer(answer))
+                    expected += records
+            assert (run.results, run.records) == (answers, expected), steps
+            followed += len(run.results) == 2 and not set(steps[0].keys).isdisjoint(steps[1].keys)
+            now_ts += rng.choice([0, 1, MS])
+    assert followed > 50
 
 
 def test_a_run_stops_at_a_key_that_it_has_written(tmp_path):

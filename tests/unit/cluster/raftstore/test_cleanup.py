@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nokv._ext.cluster.command import pack_results
-from nokv.cluster.mvcc.locks import KIND_PUT, Lock, LockedKeys, encode_lock, lock_key
+from nokv.cluster.mvcc.locks import KIND_DELETE, KIND_PUT, Lock, LockedKeys, encode_lock, lock_key
 from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.cluster.mvcc.requests import (
     CommitLocks,
@@ -119,9 +119,34 @@ def test_a_commit_that_was_met_while_it_took_its_locks_is_cleaned_up_at_once(met
     assert len(store.sent) == 2 and store.cleanup.commits == {b"a": commit, b"z": commit}
 
 
+def test_only_a_short_lasting_value_of_a_committed_transaction_is_taken_from_its_lock():
+    def record(start_ts=10, kind=KIND_PUT, value=b"v", expires_ms=0):
+        return encode_lock(Lock(start_ts, b"a", 1, 11, kind, value, expires_ms))
+
+    cleanup, commit = CleaningStore().cleanup, LocalCommit(10, {b"a": 1})
+    cleanup.begin(commit)
+    assert cleanup.value_in(b"a", record()) is None and cleanup.unreadable([b"a", b"b"]) == [b"a"]
+    cleanup.end(commit, COMMIT_TS)
+    assert cleanup.value_in(b"a", record()) == (b"v", COMMIT_TS) and cleanup.unreadable([b"a"]) == []
+    assert cleanup.value_in(b"a", record(kind=KIND_DELETE, value=None)) == (None, COMMIT_TS)
+    for key, other in ((b"b", record()), (b"a", record(9)), (b"a", record(value=None)), (b"a", record(expires_ms=1))):
+        assert cleanup.value_in(key, other) is None
+
+
+def test_a_commit_follows_another_only_while_no_request_waits_for_that():
+    store = CleaningStore()
+    store.locked()
+    store.cleanup.take(1)
+    second = store.locked(11, (b"a", b"y"))
+    assert not second.urgent and store.cleanup.commits[b"a"] is second and store.cleanup.may_follow(b"y")
+    assert store.cleanup.defer([b"a"], pytest.fail)
+    assert not store.cleanup.may_follow(b"y")
+
+
 def test_a_commit_that_failed_releases_only_its_own_keys():
     store, failed = CleaningStore(), LocalCommit(11, {b"a": 1, b"y": 2})
     first = store.locked()
+    first.urgent = True  # so the other commit cannot follow it
     store.cleanup.begin(failed)
     store.cleanup.end(failed, 0)
     assert store.cleanup.commits == {b"a": first, b"z": first} and store.sent == []
