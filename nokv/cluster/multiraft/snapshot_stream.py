@@ -32,7 +32,7 @@ from nokv.cluster.multiraft.wire import GroupMessage, decode_messages, encode_me
 from nokv.cluster.raft.types import MessageType
 from nokv.errors import Corruption, NoKVError, PreconditionFailed, UsageError
 from nokv.pb import raft_pb2, raft_pb2_grpc
-from nokv.rpc.http2.connection import GIVE_UP_S, Connection
+from nokv.rpc.http2.connection import GIVE_UP_S, Connection, LentSocket
 
 FILE_NAME_BYTES_MAX = 255
 CHUNK_BYTES = 60 << 10
@@ -276,7 +276,7 @@ class SnapshotStreams:
 
 
 @contextmanager
-def _borrowed(connection: Connection) -> Iterator[tuple[socket.socket, ThreadPoolExecutor]]:
+def _borrowed(connection: Connection) -> Iterator[tuple[LentSocket, ThreadPoolExecutor]]:
     """Yield the connection's socket and a thread for it. The thread has ended on exit, even after a cancellation."""
     with connection.lend_socket(GIVE_UP_S) as lent, ThreadPoolExecutor(1, "nokv-snapshot") as thread:
         try:
@@ -288,7 +288,7 @@ def _borrowed(connection: Connection) -> Iterator[tuple[socket.socket, ThreadPoo
 
 
 def _receive(
-    incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging, count: Callable[[int], None]
+    incoming: LentSocket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging, count: Callable[[int], None]
 ) -> None:
     """Move the files of an unframed snapshot from the socket to `staging`. This runs on the transfer's own thread."""
     # A mapping is aligned to pages, which writes past the page cache require.

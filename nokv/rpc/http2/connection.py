@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, BinaryIO, Protocol, cast
 
 from nokv._ext.rpc.http2 import Pump
 from nokv.env.clock import aligned_delay_s
@@ -33,8 +33,18 @@ OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
 READ_SLOTS = 64
 """Maximum number of unary reads that one connection has in progress. See `Connection.read_slots`."""
+SECURE_LENT = "secure_lent"
+"""The name of a TLS transport's extra info: a function that wraps a lent socket, so that its bytes are encrypted."""
 _CLOSE_NOTICE = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 """A GOAWAY frame with the highest stream id, which refuses no call (RFC 9113, section 6.8)."""
+
+
+class LentSocket(Protocol):
+    """The methods of a blocking socket that the borrower of a connection may use."""
+
+    def sendfile(self, file: BinaryIO, offset: int, count: int, /) -> int: ...
+    def recv_into(self, buffer: memoryview, /) -> int: ...
+    def shutdown(self, how: int, /) -> None: ...
 
 
 @dataclass(slots=True)
@@ -286,8 +296,8 @@ class Connection(asyncio.Protocol):
     def ports(self) -> tuple[int, int]:
         """Return the TCP ports of this end and of the peer if the socket can be lent, and otherwise (0, 0)."""
         transport = self.pump.transport
-        # Bytes without framing would break TLS, and any call but the one that borrows the socket.
-        if transport is None or transport.get_extra_info("ssl_object") is not None or len(self.core.streams) != 1:
+        # Bytes without framing would break any call but the one that borrows the socket.
+        if transport is None or len(self.core.streams) != 1:
             return 0, 0
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         if not isinstance(here, tuple) or not isinstance(there, tuple):  # It is no TCP socket.
@@ -296,11 +306,11 @@ class Connection(asyncio.Protocol):
         return own_port, peer_port
 
     @contextlib.contextmanager
-    def lend_socket(self, timeout_s: float) -> Iterator[socket.socket]:
+    def lend_socket(self, timeout_s: float) -> Iterator[LentSocket]:
         """Stop reading and pinging, and yield a socket on which a thread may send or receive bytes without framing.
 
         Both ends must agree on where these bytes begin and end. An exception aborts the connection, so that the rest of
-        them is never taken for frames.
+        them is never taken for frames. On a connection with TLS they are encrypted too.
         """
         transport = self.pump.transport
         if transport is None or transport.is_closing():
@@ -310,7 +320,8 @@ class Connection(asyncio.Protocol):
         try:
             with socket.socket(fileno=os.dup(self._socket.fileno())) as lent:
                 lent.settimeout(timeout_s)
-                yield lent
+                secure = transport.get_extra_info(SECURE_LENT)
+                yield lent if secure is None else secure(lent)
         except BaseException:
             self.abort()
             raise

@@ -6,14 +6,19 @@ less, because it consumes input immediately and its output can be written immedi
 
 import asyncio
 import contextlib
+import os
+import socket
 import ssl
+import threading
 from collections.abc import Awaitable
-from typing import Any
+from typing import Any, BinaryIO, cast
 
-from nokv.rpc.http2.connection import Connection
+from nokv.rpc.http2.connection import SECURE_LENT, Connection
 
 RECORD_BYTES = 16 << 10
 """The maximum size of a TLS record."""
+BULK_BYTES = 120 << 10
+"""A lent socket encrypts or decrypts this much at a time. From 128 KiB on, malloc would map memory for each copy."""
 
 
 async def wait_for_handshake(connecting: Awaitable[tuple[asyncio.Transport, TlsTransport]]) -> None:
@@ -42,6 +47,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket: Any = None  # the underlying transport
         self._open = False  # True between the handshake and closing
         self._error: Exception | None = None
+        self._lock = threading.Lock()  # guards `_tls` and its buffers after the handshake, for a `LentTls`
 
     # -- the socket's protocol ----------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -49,7 +55,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
-        self._incoming.write(data)
+        with self._lock:
+            self._incoming.write(data)
         if not self.ready.done():
             self._continue_handshake()
         if self._open:
@@ -73,9 +80,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         records: list[bytes] = []
         peer_closed = False
         try:
-            while incoming.pending and not peer_closed:
-                records.append(tls.read(RECORD_BYTES))
-                peer_closed = not records[-1]
+            with self._lock:
+                while incoming.pending and not peer_closed:
+                    records.append(tls.read(RECORD_BYTES))
+                    peer_closed = not records[-1]
         except ssl.SSLWantReadError:  # The last record is incomplete.
             pass
         except ssl.SSLError as error:
@@ -104,7 +112,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._conn.resume_writing()
 
     def _send(self) -> None:
-        self._socket.write(self._outgoing.read())
+        with self._lock:
+            records = self._outgoing.read()
+        self._socket.write(records)
 
     def _fail(self, error: Exception) -> None:
         """Send the TLS alert and close the connection."""
@@ -116,14 +126,17 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # -- the connection's transport ------------------------------------------------------------------------------------
     def write(self, data: Any) -> None:
         if self._open:
-            self._tls.write(data)
-            self._socket.write(self._outgoing.read())
+            with self._lock:
+                self._tls.write(data)
+                records = self._outgoing.read()
+            self._socket.write(records)
 
     def close(self) -> None:
         """Close the connection after sending any buffered data."""
         if self._open:
             self._open = False
-            with contextlib.suppress(ssl.SSLError):  # It asks to read the peer's close_notify, which is not needed.
+            # `unwrap` asks to read the peer's close_notify, which is not needed.
+            with self._lock, contextlib.suppress(ssl.SSLError):
                 self._tls.unwrap()
             self._send()
         self._socket.close()
@@ -132,10 +145,79 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._open = False
         self._socket.abort()
 
+    def is_closing(self) -> bool:
+        return bool(self._socket.is_closing())
+
+    def pause_reading(self) -> None:
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._socket.resume_reading()
+        if self._open and self._incoming.pending:  # A `LentTls` has received more than it has decrypted.
+            self._read()
+
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._socket.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "ssl_object":
             return self._tls
+        if name == SECURE_LENT:
+            return lambda lent: LentTls(lent, self._tls, self._incoming, self._outgoing, self._lock)
         return self._tls.getpeercert() if name == "peercert" else self._socket.get_extra_info(name, default)
+
+
+class LentTls:
+    """A `LentSocket` whose bytes pass through the TLS session of its connection. One thread blocks in its methods.
+
+    The event loop may still write or close meanwhile, so each use of the session holds `lock`.
+    """
+
+    def __init__(
+        self,
+        lent: socket.socket,
+        tls: ssl.SSLObject,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        lock: threading.Lock,
+    ) -> None:
+        self.shutdown = lent.shutdown
+        self._socket = lent
+        self._tls = tls
+        self._incoming = incoming
+        self._outgoing = outgoing
+        self._lock = lock
+        self._buffer = memoryview(bytearray(BULK_BYTES))
+
+    def sendfile(self, file: BinaryIO, offset: int, count: int, /) -> int:
+        sent = 0
+        while size := os.preadv(file.fileno(), [self._buffer[: count - sent]], offset + sent):
+            with self._lock:
+                self._tls.write(self._buffer[:size])
+                records = self._outgoing.read()
+            self._socket.sendall(records)
+            sent += size
+        return sent
+
+    def recv_into(self, buffer: memoryview, /) -> int:
+        while (filled := self._decrypt_into(buffer)) is None:
+            size = self._socket.recv_into(self._buffer)
+            if not size:
+                return 0
+            with self._lock:
+                self._incoming.write(self._buffer[:size])
+        return filled
+
+    def _decrypt_into(self, buffer: memoryview) -> int | None:
+        """Return the number of bytes that were ready, which is 0 if the peer has closed, or None to wait for more."""
+        filled = 0
+        while filled < len(buffer):
+            try:
+                with self._lock:
+                    size = cast(int, self._tls.read(len(buffer) - filled, buffer[filled:]))
+            except ssl.SSLWantReadError:
+                return filled or None
+            if not size:
+                break
+            filled += size
+        return filled

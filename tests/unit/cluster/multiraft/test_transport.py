@@ -5,6 +5,7 @@ import datetime
 import errno
 import itertools
 import os
+import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -236,11 +237,6 @@ async def test_tls_carries_and_plaintext_is_refused(tmp_path: Path) -> None:
     plain.transport.send(2, [append(2)])
     await plain.sink.until(lambda: len(plain.sink.lost) == 1)
     assert len(two.sink.received) == 1
-    staging = OnDisk(tmp_path / "in")
-    two.transport.attach(two.sink, staging)
-    assert await ship(one, snap(), on_disk(tmp_path))
-    staging.incoming.close()
-    assert staging.threads == {threading.current_thread()}  # unframed files would bypass TLS
     for process in (one, plain, two):
         await process.stop()
 
@@ -456,10 +452,38 @@ async def test_unframed_files_leave_the_disk_to_a_busy_log(tmp_path: Path, monke
     assert max(sizes) == 1 << 20 and rests == [2 / 64] * len(sizes) * log_is_busy
 
 
+@pytest.fixture(params=["plain", "TLS"])
+def tls(request: pytest.FixtureRequest, tmp_path: Path) -> Tls | None:
+    if request.param == "plain":
+        return None
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path / "ca", now=now)
+    issue(tmp_path / "ca", "node", ["127.0.0.1"], now=now)
+    return Tls(tmp_path / "ca" / "node")
+
+
+async def test_unframed_files_are_encrypted_if_the_connection_is(tmp_path: Path, monkeypatch, tls: Tls | None) -> None:
+    on_the_wire, recv_into = bytearray(), socket.socket.recv_into
+
+    def recording(lent: socket.socket, buffer: memoryview) -> int:
+        size = recv_into(lent, buffer)
+        on_the_wire.extend(buffer[:size])
+        return size
+
+    monkeypatch.setattr(socket.socket, "recv_into", recording)
+    async with processes(tls=tls) as (one, two):
+        two.transport.attach(two.sink, Staging())
+        assert await ship(one, snap(), on_disk(tmp_path))
+    assert len(on_the_wire) >= sum(map(len, FILES.values()))
+    assert (FILES["000001.sst"][:64] in on_the_wire) == (tls is None)
+
+
 @pytest.mark.parametrize("way", ["direct", "limited", "proxy"])
-async def test_files_go_unframed_and_off_the_loop_unless_a_proxy_is_in_between(tmp_path: Path, way: str) -> None:
+async def test_files_go_unframed_and_off_the_loop_unless_a_proxy_is_in_between(
+    tmp_path: Path, way: str, tls: Tls | None
+) -> None:
     options = replace(FAST, snapshot_bytes_per_s=16_000_000 if way == "limited" else 0)
-    async with processes(options=options) as (one, two), proxy(two.addresses[2]) as relayed:
+    async with processes(options=options, tls=tls) as (one, two), proxy(two.addresses[2]) as relayed:
         staging = OnDisk(tmp_path / "in")
         two.transport.attach(two.sink, staging)
         if way == "proxy":
@@ -475,8 +499,10 @@ async def test_files_go_unframed_and_off_the_loop_unless_a_proxy_is_in_between(t
 
 
 @pytest.mark.parametrize("case", ["full disk", "short file", "name", "total", "sender stops", "receiver stops"])
-async def test_an_unframed_snapshot_that_fails_ends_its_threads_and_is_not_delivered(tmp_path: Path, case: str) -> None:
-    async with processes() as (one, two):
+async def test_an_unframed_snapshot_that_fails_ends_its_threads_and_is_not_delivered(
+    tmp_path: Path, case: str, tls: Tls | None
+) -> None:
+    async with processes(tls=tls) as (one, two):
         staging, files, loop = OnDisk(tmp_path / "in"), on_disk(tmp_path), asyncio.get_running_loop()
         aborted, opened, go_on = asyncio.Event(), asyncio.Event(), threading.Event()
         staging.abort = aborted.set

@@ -74,12 +74,14 @@ class Process:
 
 
 @asynccontextmanager
-async def processes(count: int = 2, options: TransportOptions = FAST) -> AsyncIterator[list[Process]]:
+async def processes(
+    count: int = 2, options: TransportOptions = FAST, tls: Tls | None = None
+) -> AsyncIterator[list[Process]]:
     addresses: dict[int, str] = {}
-    made = [Process(i, addresses, options) for i in range(1, count + 1)]
+    made = [Process(i, addresses, options, tls=tls) for i in range(1, count + 1)]
     try:
         for process in made:
-            await process.start()
+            await process.start(tls=tls)
         yield made
     finally:
         for process in made:
