@@ -2,6 +2,8 @@
 
 For each size, it fills a directory with records of about 250 bytes in three families, one of which expires. It then
 runs `nokv migrate run --to COORDINATOR --leave` with its defaults on a terminal, and judges the figures.
+
+With --tls, it moves a directory of each size several times, without and with TLS, and prints a table of the copy.
 """
 
 import argparse
@@ -9,6 +11,7 @@ import json
 import os
 import pty
 import random
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -21,6 +24,7 @@ from functools import cache
 from pathlib import Path
 
 import nokv
+from bench.harness.manual import machine, markdown
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
@@ -32,6 +36,7 @@ TTL = timedelta(days=7)
 VALUE_BYTES = 235
 DISTINCT_VALUES = 300 * RUN_KEYS
 """Values repeat after this many records, which is too far apart for the compression to notice."""
+TLS_ROUNDS = 3
 NOKV = [sys.executable, "-m", "nokv.cli"]
 
 
@@ -113,22 +118,26 @@ def peak_megabytes(pid: int) -> float:
 
 
 @contextmanager
-def promoted(records: int, folder: Path) -> Iterator[Promoted]:
+def promoted(records: int, folder: Path, *, tls: bool = False, reports: bool = True) -> Iterator[Promoted]:
     """Fill a directory in `folder`, move it, and print the figures. Its three stores run until the block ends."""
     path = folder / "data"
     fill(path, records)
     os.sync()
     figures = {"data_mb": sum(file.stat().st_size for file in path.glob("*.sst")) / 1e6, "count_s": count_seconds(path)}
-    cluster = LocalCluster.create(folder / "cluster", options={"coordinator": ["--replicas", "3"]})
+    authority = folder / "authority" if tls else None
+    cluster = LocalCluster.create(folder / "cluster", tls_dir=authority, options={"coordinator": ["--replicas", "3"]})
     try:
         first_start(cluster, [])
         (address,) = cluster.coordinator_addresses
-        figures |= run_on_terminal(["migrate", "run", "--db", path, "--to", address, "--leave", "--artifacts", folder])
+        words: list[str | Path] = ["migrate", "run", "--db", path, "--to", address, "--leave", "--artifacts", folder]
+        figures |= run_on_terminal(words if authority is None else [*words, "--tls-dir", authority / "store-1"])
         stages = {stage["name"]: stage for stage in json.loads((folder / "summary.json").read_text())["stages"]}
         verified = stages["verify"]["details"]
         assert (verified["keys"], verified["regions_without_original"]) == (records, 0), verified
         figures |= {f"{name}_s": stage["duration_s"] for name, stage in stages.items()}
-        report(records, figures | {"regions": verified["regions"]})
+        figures["regions"] = verified["regions"]
+        if reports:
+            report(records, figures)
         yield Promoted(cluster, address, records, figures)
     finally:
         with suppress(nokv.NotFound):
@@ -148,11 +157,35 @@ def judge(name: str, found: float, limit: float) -> None:
     print(f"  {name:<28}{found:8.1f}  at most {limit:.1f}: {'met' if found <= limit else 'MISSED'}", flush=True)
 
 
+def compare_tls(sizes: list[int]) -> None:
+    """Print the median time of the stage `expand`, which copies the data to the three stores."""
+
+    def copy_s(records: int, *, tls: bool) -> float:
+        with (
+            tempfile.TemporaryDirectory(prefix="nokv-promotion-") as folder,
+            promoted(records, Path(folder), tls=tls, reports=False) as done,
+        ):
+            return done.figures["expand_s"]
+
+    rows = []
+    for records in sizes:
+        runs = [(copy_s(records, tls=False), copy_s(records, tls=True)) for _ in range(TLS_ROUNDS)]
+        plain_s, tls_s = map(statistics.median, zip(*runs, strict=True))
+        rows.append([f"{records:,}", f"{plain_s:.1f}", f"{tls_s:.1f}", f"{plain_s / tls_s:.2f}"])
+    print(markdown(["records", "the copy without TLS, s", "with TLS, s", "rate with TLS, over without"], rows))
+    print(f"\n{machine()} Each time is the median of {TLS_ROUNDS} runs.")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--records", type=int, nargs="+", default=[3_000_000, 30_000_000], help="The sizes to run.")
-    sizes = sorted(parser.parse_args().records)
+    parser.add_argument("--tls", action="store_true", help="Compare the copy with and without TLS.")
+    options = parser.parse_args()
+    sizes = sorted(options.records)
     sigterm_is_interrupt()
+    if options.tls:
+        compare_tls(sizes)
+        return
     times = []
     for records in sizes:
         with tempfile.TemporaryDirectory(prefix="nokv-promotion-") as folder, promoted(records, Path(folder)) as done:

@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections.abc import Generator, Iterator, Sequence
 from datetime import timedelta
+from pathlib import Path
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -23,6 +24,7 @@ from bench.harness.etcd import PUT, RANGE
 from bench.harness.http2 import BlockingConnection
 from nokv.client import AsyncClusterClient
 from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.tls import Tls
 
 SLOTS, PER_SLOT, CALLERS_MAX = 64, 160, 32
 """A slot is a 64th of the key space. Every slot has an equal share of each kind of key."""
@@ -93,9 +95,10 @@ def operations(work: str, caller: int, end: float, took: list[float]) -> Iterato
 class NoKVClient:
     """A blocking client, and an asyncio client if tasks are run."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls_dir: str | None = None) -> None:
         self._address = address
-        self._db: Any = nokv.connect(address, timeout_s=TIMEOUT_S)
+        self._tls_dir = tls_dir
+        self._db: Any = nokv.connect(address, timeout_s=TIMEOUT_S, tls_dir=tls_dir)
         self._runner = asyncio.Runner()
         self._shared: AsyncClusterClient | None = None
 
@@ -123,7 +126,7 @@ class NoKVClient:
 
     def run_tasks(self, work: str, count: int, seconds: float) -> list[float]:
         if self._shared is None:
-            self._shared = AsyncClusterClient(self._address.split(","), timeout_s=TIMEOUT_S)
+            self._shared = AsyncClusterClient(self._address.split(","), timeout_s=TIMEOUT_S, tls_dir=self._tls_dir)
             self.learn_routes()
         db: Any = self._shared
         took: list[float] = []
@@ -176,14 +179,15 @@ class NoKVClient:
 class EtcdClient:
     """A client of etcd's leader. Each caller has a connection, except that tasks share one."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls_dir: Path | None = None) -> None:
         self._address = address
+        self._tls = None if tls_dir is None else Tls(tls_dir).client_context()
         self._connections: dict[int, BlockingConnection] = {}
 
     def _drive(self, callers: Sequence[Caller], number: int = 0) -> None:
         """Run the callers to their end on one connection. Each response sends its caller's next request."""
         if number not in self._connections:
-            self._connections[number] = BlockingConnection(self._address, TIMEOUT_S)
+            self._connections[number] = BlockingConnection(self._address, TIMEOUT_S, self._tls)
         connection = self._connections[number]
 
         def start(caller: Caller) -> None:

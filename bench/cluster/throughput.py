@@ -4,7 +4,7 @@ Everything runs on this machine, both systems sync every write, and values have 
 workload, a kind of callers and a number of regions. It alternates between NoKV and etcd several times, and shows the
 medians. Each round of all rows takes a little over three minutes. NoKV's keys are split into more and more regions,
 while etcd is unchanged. Every response is checked, and so is the sum of the numbers after transactions. shapes.py
-describes the workloads. The callers are:
+describes the workloads. With --tls, all connections of both systems use mutual TLS. The callers are:
 
 1 caller       one blocking client
 32 tasks       tasks of one event loop on one client
@@ -26,6 +26,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -35,7 +36,9 @@ from bench.harness.etcd import EtcdCluster, find_leader
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import leaders, local_cluster, promoted_cluster, split_at
 from bench.harness.processor import process_seconds
+from nokv.local.authority import issue_missing
 from nokv.local.cluster import LocalCluster
+from nokv.rpc.roles import Role
 
 ONE, TASKS, THREADS, PROCESSES = "1 caller", "32 tasks", "16 threads", "16 processes"
 ROWS = {
@@ -229,24 +232,31 @@ def summary_table(shapes: Sequence[Shape]) -> str:
     return markdown(["of the rows with default options", "nokv / etcd"], [*rows, ["worst shape", f"{min(ratios):.2f}"]])
 
 
-def start_nokv(stack: ExitStack, directory: Path, workers: Workers, *flags: str) -> tuple[LocalCluster, System]:
-    cluster = stack.enter_context(local_cluster(directory, coordinator_flags=flags))
+def start_nokv(
+    stack: ExitStack, directory: Path, workers: Workers, *flags: str, authority: Path | None = None
+) -> tuple[LocalCluster, System]:
+    cluster = stack.enter_context(local_cluster(directory, coordinator_flags=flags, authority=authority))
     return cluster, connect_nokv(stack, cluster, workers)
 
 
 def connect_nokv(stack: ExitStack, cluster: LocalCluster, workers: Workers) -> System:
     address, pids = ",".join(cluster.coordinator_addresses), [record.pid for record in cluster.records]
-    system = System(NoKVClient, address, pids, workers)
+    system = System(partial(NoKVClient, tls_dir=cluster.client_tls_dir), address, pids, workers)
     stack.callback(system.client.close)
     system.client.load(INITIAL)
     return system
 
 
-def start_etcd(stack: ExitStack, directory: Path, workers: Workers) -> System:
+def start_etcd(stack: ExitStack, directory: Path, workers: Workers, authority: Path | None) -> System:
     directory.mkdir()
+    tls_dir = None
+    if authority is not None:
+        issue_missing(authority, {"etcd": (["127.0.0.1"], Role.NODE)}, private=False)
+        tls_dir = authority / "etcd"
+    connect = partial(EtcdClient, tls_dir=tls_dir)
     with (
-        EtcdCluster(directory) as members,
-        closing(EtcdClient(members.addresses[asyncio.run(find_leader(members))])) as client,
+        EtcdCluster(directory, tls_dir) as members,
+        closing(connect(members.addresses[asyncio.run(find_leader(members))])) as client,
     ):
         client.load(INITIAL)
         client.grant_leases()
@@ -255,7 +265,7 @@ def start_etcd(stack: ExitStack, directory: Path, workers: Workers) -> System:
     members.processes.clear()
     stack.enter_context(members)
     address = members.addresses[asyncio.run(find_leader(members))]
-    system = System(EtcdClient, address, [process.pid for process in members.processes], workers)
+    system = System(connect, address, [process.pid for process in members.processes], workers)
     stack.callback(system.client.close)
     system.learn_routes()
     return system
@@ -264,7 +274,7 @@ def start_etcd(stack: ExitStack, directory: Path, workers: Workers) -> System:
 def compare_spread(directory: Path, workers: Workers, etcd: System, options: argparse.Namespace) -> None:
     """Print the put row of eight regions for a cluster whose leaders are forced onto all three stores."""
     with ExitStack() as stack:
-        cluster, ours = start_nokv(stack, directory, workers, "--spread-leaders")
+        cluster, ours = start_nokv(stack, directory, workers, "--spread-leaders", authority=options.authority)
         divide(cluster, 1, 8)
         deadline = time.monotonic() + 120
         while sorted(leaders(cluster).values()) != [2, 3, 3]:
@@ -281,7 +291,8 @@ def compare_promoted(directory: Path, workers: Workers, etcd: System, options: a
         db.put_many(pairs)
         db.compact()
     with ExitStack() as stack:
-        cluster = stack.enter_context(promoted_cluster(directory / "promoted", directory / "seed", part_mib=1))
+        promoted = promoted_cluster(directory / "promoted", directory / "seed", part_mib=1, authority=options.authority)
+        cluster = stack.enter_context(promoted)
         ours = connect_nokv(stack, cluster, workers)
         ours.client.run("put", 0, options.settle)
         works = [work for work in PROMOTED_WORKS if not options.only or work in options.only]
@@ -297,13 +308,13 @@ def run(options: argparse.Namespace, directory: Path) -> None:
     ]
     with ExitStack() as stack:
         workers = stack.enter_context(closing(Workers(int(PROCESSES.split()[0]))))
-        etcd = start_etcd(stack, directory / "etcd", workers)
+        etcd = start_etcd(stack, directory / "etcd", workers, options.authority)
         print("| regions | work | callers | per second | nokv / etcd | processor, us | p99, ms |")
         print("|--:|---|---|--:|--:|--:|--:|")
         if (8, "put", TASKS) in plan and not options.no_spread:
             compare_spread(directory / "spread", workers, etcd, options)
         shapes = compare_promoted(directory, workers, etcd, options) if options.settle else []
-        cluster, ours = start_nokv(stack, directory / "nokv", workers)
+        cluster, ours = start_nokv(stack, directory / "nokv", workers, authority=options.authority)
         have = 0
         # The loads come last, because they would slow etcd's reads down.
         for regions, work, callers in sorted(plan, key=lambda row: row[1] in BULK):
@@ -316,7 +327,8 @@ def run(options: argparse.Namespace, directory: Path) -> None:
         led = leaders(cluster)
         print(f"\nAt the end, one store led {max(led.values())} of the {led.total()} regions.")
         runs = f"the median of {options.rounds} runs" if options.rounds > 1 else "from one run"
-        print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}. Each rate is {runs} of {options.seconds:g} s.")
+        peer = f"etcd {EtcdCluster.version()}{', and both used mutual TLS' if options.tls else ''}"
+        print(f"\n{machine()} The peer was {peer}. Each rate is {runs} of {options.seconds:g} s.")
 
 
 def main() -> int:
@@ -327,12 +339,14 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=3.0, help="the length of one run")
     parser.add_argument("--settle", type=float, default=60, help="seconds of puts after the promotion; 0 omits it")
     parser.add_argument("--no-spread", action="store_true", help="leave out the row with --spread-leaders")
+    parser.add_argument("--tls", action="store_true", help="use mutual TLS in both systems")
     parser.add_argument("--dir", type=Path, help="where both keep their data, which decides what a sync costs")
     options = parser.parse_args()
     if not EtcdCluster.available:
         print("The cluster is not measured, because there is no etcd on PATH to compare it with.")
         return 0
     with tempfile.TemporaryDirectory(prefix="nokv-bench-", dir=options.dir) as directory:
+        options.authority = Path(directory, "authority") if options.tls else None
         run(options, Path(directory))
     return 0
 

@@ -2,12 +2,13 @@
 
 A Python gRPC client spends more CPU time on a call than etcd spends on the response, so a benchmark with it would
 measure the client. This one encodes its header block once, passes each response to a callback, and writes all calls of
-one loop iteration with one system call. It is suitable only for benchmarks on loopback: it has no TLS and no flow
-control for large messages, and it reports a failed call only as a missing message.
+one loop iteration with one system call. It is suitable only for benchmarks on loopback: it has no flow control
+for large messages, and it reports a failed call only as a missing message.
 """
 
 import asyncio
 import socket
+import ssl
 import struct
 from collections import deque
 from collections.abc import Callable
@@ -167,11 +168,13 @@ class Connection(_Calls, asyncio.Protocol):
 class BlockingConnection(_Calls):
     """A connection without an event loop. Its calls are sent and answered during `wait`."""
 
-    def __init__(self, address: str, timeout_s: float) -> None:
+    def __init__(self, address: str, timeout_s: float, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(address)
         host, _, port = address.rpartition(":")
         self._socket = socket.create_connection((host, int(port)), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self._socket = tls.wrap_socket(self._socket, server_hostname=host)
         self._socket.sendall(_hello())
 
     def _flush_soon(self) -> None:
@@ -194,8 +197,8 @@ class BlockingConnection(_Calls):
         self._socket.close()
 
 
-async def connect(address: str) -> Connection:
+async def connect(address: str, tls: ssl.SSLContext | None = None) -> Connection:
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
-    _, connection = await loop.create_connection(lambda: Connection(address), host, int(port))
+    _, connection = await loop.create_connection(lambda: Connection(address), host, int(port), ssl=tls)
     return connection

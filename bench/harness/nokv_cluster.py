@@ -20,9 +20,14 @@ def command(*words: object) -> bytes:
 
 
 @contextmanager
-def local_cluster(directory: Path, *, coordinator_flags: Sequence[str] = ()) -> Iterator[LocalCluster]:
-    """Run a cluster of three meta-roots, one coordinator, and three stores that each have a replica of region 1."""
-    cluster = LocalCluster.create(directory, options={"coordinator": list(coordinator_flags)})
+def local_cluster(
+    directory: Path, *, coordinator_flags: Sequence[str] = (), authority: Path | None = None
+) -> Iterator[LocalCluster]:
+    """Run a cluster of three meta-roots, one coordinator, and three stores that each have a replica of region 1.
+
+    With the directory of an `authority`, it uses mutual TLS.
+    """
+    cluster = LocalCluster.create(directory, tls_dir=authority, options={"coordinator": list(coordinator_flags)})
     try:
         first_start(cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
         yield cluster
@@ -31,10 +36,13 @@ def local_cluster(directory: Path, *, coordinator_flags: Sequence[str] = ()) -> 
 
 
 @contextmanager
-def promoted_cluster(directory: Path, seed: Path, part_mib: int) -> Iterator[LocalCluster]:
+def promoted_cluster(
+    directory: Path, seed: Path, part_mib: int, authority: Path | None = None
+) -> Iterator[LocalCluster]:
     """Run the same cluster on the database `seed`, which is copied to two of the stores in parts of that size."""
     command("migrate", "init", "--db", seed, "--store", 1, "--region", 1, "--peer", 101)
-    command("cluster", "up", "--db", directory, "--seed", seed, "--no-tls", "--detach")
+    tls = ["--no-tls"] if authority is None else ["--tls-dir", authority]
+    command("cluster", "up", "--db", directory, "--seed", seed, *tls, "--detach")
     cluster = LocalCluster.load(directory)
     try:
         targets = [f"--target={store.id}:{store.id}01@{store.address}" for store in cluster.role("store")[1:]]
