@@ -18,6 +18,7 @@ from typing import Any
 
 from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads, unpack_writes
 from nokv._ext.cluster.mvcc import encode_write, split_versioned_key, versioned_key
+from nokv._ext.cluster.protowire import RegionReply
 from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
 from nokv.client.cluster_backend import ClusterBackend
@@ -44,7 +45,6 @@ from nokv.errors import (
     KeyNotInRegion,
     Unavailable,
 )
-from nokv.pb import kv_pb2
 from nokv.rpc.region import Peer, Region, RegionEpoch
 from tests.sim.control.host import VirtualLoop
 from tests.unit.cluster.mvcc.dict_view import DictView
@@ -170,7 +170,7 @@ class TransactionWorld:
     # -- a store ------------------------------------------------------------------------------------------------------
     def execute(
         self, client: AsyncClusterClient | None, route: Route, commands: bytes, write: bool, read_ts: int
-    ) -> tuple[kv_pb2.RegionReply, bytes]:
+    ) -> tuple[RegionReply, bytes]:
         live = next(live for live in self.regions if live.region.region_id == route.region.region_id)
         region = live.region
         if region.epoch != route.region.epoch:
@@ -180,24 +180,24 @@ class TransactionWorld:
         try:
             if not write:
                 passing = client.backend.passing(read_ts) if client is not None else ()
-                return kv_pb2.RegionReply(), self.read(live, commands, read_ts, passing)
+                return RegionReply(), self.read(live, commands, read_ts, passing)
             live.newest_ts = max(live.newest_ts, live.heard_ts - MILLISECOND, read_ts)
             if is_step(commands):
-                return kv_pb2.RegionReply(), self.step(live, decode_step(commands, region.start_key, region.end_key))
+                return RegionReply(), self.step(live, decode_step(commands, region.start_key, region.end_key))
             writes = unpack_writes(commands)
         except KeyNotInRegion as error:
             raise Again(error) from None
         for key, _ in writes:
             record = self.view.family("lock").rows.get(lock_key(key))
             if record is not None:
-                return kv_pb2.RegionReply(), pack_results([KeyLocked("locked", lock=(key, record))])
+                return RegionReply(), pack_results([KeyLocked("locked", lock=(key, record))])
         live.newest_ts += 1
         for key, value in writes:
             kind = 2 if value is None else 1
             self.view.family("write").rows[versioned_key(key, live.newest_ts)] = encode_write(
                 kind, live.newest_ts, value
             )
-        return kv_pb2.RegionReply(commit_ts=live.newest_ts), pack_done(len(writes))
+        return RegionReply(commit_ts=live.newest_ts), pack_done(len(writes))
 
     def step(self, live: LiveRegion, step: Step) -> bytes:
         if isinstance(step, StepGroup):

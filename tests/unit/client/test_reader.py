@@ -50,7 +50,7 @@ class Regions(ScriptedRegions):
                     len(shown) < len(keys),
                 )
             ]
-        return SimpleNamespace(read_ts=(read_ts or 77) * (len(found) < len(reads))), pack_results(found)
+        return SimpleNamespace(resume_ts=(read_ts or 77) * (len(found) < len(reads))), pack_results(found)
 
     async def scan(self, *arguments, **options):
         pages = self.reader.pages(Scan(*arguments, **options), Hold(7), None)
