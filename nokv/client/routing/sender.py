@@ -56,6 +56,7 @@ from nokv.errors import (
     Indeterminate,
     KeyLocked,
     NoKVError,
+    Overloaded,
     Unavailable,
 )
 from nokv.pb import kv_pb2
@@ -338,6 +339,7 @@ class Sender:
     ) -> Reply:
         """Wait until the throttle of a store that is behind admits the request, and then `_exchange` it."""
         region, size = route.region, len(request.commands)
+        had_s = deadline - self.deadlines.now()
         was_held = await throttle.enter(size, deadline)
         try:
             self.deadlines.check_open()
@@ -349,6 +351,10 @@ class Sender:
                 raise Again(Unavailable(f"the route of region {region.region_id} has changed"), at_once=True)
             request.deadline_ms = timeout_ms(self.deadlines.left(deadline))
             return await self._exchange(route, address, request, deadline, more=True, throttle=throttle)
+        except Again as again:
+            if isinstance(again.cause, Overloaded):
+                throttle.ran_out(had_s)
+            raise
         finally:
             if not throttle.is_needed and self.throttles.get((address, request.write)) is throttle:
                 del self.throttles[address, request.write]

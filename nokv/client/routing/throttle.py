@@ -147,11 +147,15 @@ class Throttle:
         if not self._held:
             self._reserve_s = 0.0
 
+    def ran_out(self, had_s: float) -> None:
+        """Note that a request has run out of time, here or at the store. Later ones need half of it as a reserve."""
+        self._reserve_s = max(self._reserve_s, min(had_s / 2, RESERVE_S_MAX))
+
     def _refuse(self, held: _Held) -> None:
-        """End the wait of a request. If the store is overloaded, later ones need half of its time as a reserve."""
+        """End the wait of a request that has too little time left."""
         if not held.turn.done():
             if self.has_answered:
-                self._reserve_s = max(self._reserve_s, min((held.deadline - held.since_s) / 2, RESERVE_S_MAX))
+                self.ran_out(held.deadline - held.since_s)
             held.turn.set_result(False)
 
     def _refusal(self) -> DeadlineExceeded:
