@@ -122,6 +122,7 @@ def test_a_volume_that_is_unmounted_under_an_open_database(mount: Mount) -> None
         system("umount", "-l", folder)
 
 
+@pytest.mark.long(ci=True)
 def test_a_bad_sector(mount: Mount, tmp_path: Path) -> None:
     """btrfs returns EIO for a wrong checksum, as ext4 does when the device reports an error."""
     import mmap

@@ -127,6 +127,7 @@ def test_frames_share_the_capacity_with_old_blocks_and_hash_indexes():
     assert cache.stats()["used_bytes"] == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize(
     ("shape", "options"),

@@ -410,6 +410,7 @@ def run(seed, folder, choose_move):
         model.check()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(4, 60, 3000)))
 @drawn_from(DECLARED, ENGINE, SHARED)

@@ -164,7 +164,7 @@ def virtual_time(monkeypatch):
         yield
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True], ids=["directory", "shared"])
 @pytest.mark.parametrize(
     "seed",

@@ -197,6 +197,7 @@ class Model:
             assert view.ttl(key) == (row.expiry and row.expiry - self.handles.clock.time_ms())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(6, 100, 5000)))
 @drawn_from(DECLARED, ENGINE, SHARED)

@@ -225,6 +225,7 @@ def test_tables_with_the_same_keys_keep_their_own_values():
     assert cache.stats()["hits"] == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(2, 40, 2000)))
 def test_reads_agree_with_a_model_while_values_of_all_sizes_come_and_go(tmp_path, seed):

@@ -10,6 +10,7 @@ LONG_RUNS = [
 ]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seeds", [range(4), *LONG_RUNS], ids=str)
 def test_every_restore_is_a_true_state_or_a_refusal(seeds):
     for seed in seeds:
@@ -27,12 +28,14 @@ def test_a_follower_whose_clock_is_ahead_keeps_the_running_chain_of_another_mach
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [154, 292, 454, 651])
 def test_a_chain_that_is_resumed_after_a_boot_gives_true_states(seed):
     outcome = run_seed("backup", seed, "", False)
     assert outcome.report is not None, outcome.violation or outcome.error
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [623, 785])
 def test_a_disk_image_stays_apart_from_its_original_after_further_bases(seed):
     outcome = run_seed("backup", seed, "", False)

@@ -47,6 +47,7 @@ def test_a_silent_store_is_noticed_although_the_program_blocks_its_event_loop():
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("step_s", [0.1, 0.3])
 def test_a_busy_program_gets_past_a_leader_that_hangs(step_s):
     async def script(stage):

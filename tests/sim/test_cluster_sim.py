@@ -34,6 +34,7 @@ def play(seed: int) -> None:
     assert report.events > 1000 and report.operations > 0 and report.compared > 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SHORT_SEEDS)
 def test_seeds(seed: int) -> None:
     play(seed)

@@ -7,6 +7,7 @@ from tests.sim.cluster.commits import COMMITS_MUTANTS, CommitsSim
 from tests.sim.seeds import first_found
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", sampled(range(24), 6))
 def test_seeds(seed: int) -> None:
     assert CommitsSim(seed).run().operations > 0

@@ -116,6 +116,7 @@ def test_the_duplicates_of_an_interrupted_build_do_not_fail_another_program():
     play(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_program_learns_of_its_duplicates_if_another_gives_its_build_up_first():
     async def script(stage: Stage) -> None:
         owner, other = await stage.client(), await stage.client()

@@ -335,6 +335,7 @@ def test_a_rolling_restart_of_all_processes_fails_no_call(pause_s: float) -> Non
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         async def write() -> None:
@@ -357,7 +358,7 @@ def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients
     in_cluster(script)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("way", ["firewall", "answers lost", "wrong address"])
 def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
     warnings: list[str] = []

@@ -131,6 +131,7 @@ def test_an_overloaded_store_holds_back_no_transaction_of_another():
     play(script)
 
 
+@pytest.mark.long(ci=True)
 def test_too_many_reads_wait_in_the_client():
     async def script(stage):
         db, store, loop = await stage.client(), stage.leader().node.store, asyncio.get_running_loop()

@@ -12,6 +12,7 @@ DEADLOCK_SEEDS = (182, 470, 576, 596)
 """In these, a commit that repeats its reads meets an earlier one that waits for its primary key."""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [*sampled(range(CI_SEEDS), CI_SEEDS), *DEADLOCK_SEEDS])
 def test_seeds(seed):
     outcome = run_seed("progress", seed, "", twice=False)

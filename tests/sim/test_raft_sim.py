@@ -57,7 +57,7 @@ def play(seed: int) -> None:
     assert report.events > 100
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", sampled(range(SLICE), 4))
 def test_seeds(seed: int) -> None:
     play(seed)
@@ -86,6 +86,7 @@ def test_planted_bugs_are_found(name: str) -> None:  # `--mutants` prints this a
     assert found.violation, f"{name} survived 500 seeds"
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("first", sampled(range(0, 20, 2), 10))
 def test_lease_reads_are_safe_while_clocks_keep_their_bound(first: int) -> None:
     """Clocks drift, processes pause and restart, leaders transfer, and elections happen as early as possible.

@@ -91,6 +91,7 @@ async def compare(db: Any, view: Any, *field: str, **arguments: Any) -> Any:
     return found
 
 
+@pytest.mark.long(ci=True)
 def test_the_stores_answer_as_a_scan_does(moved):
     async def script(stage: Stage) -> None:
         db, sales = await sales_in_regions(stage)

@@ -60,6 +60,7 @@ def address() -> str:
 
 
 # -- servers ----------------------------------------------------------------------------------------------------------
+@pytest.mark.long(ci=True)
 def test_serve_needs_a_coordinator(workdir: Path) -> None:
     one_error(command("serve", "--workdir", str(workdir), "--store-id", "1"), 2, "serve needs a coordinator")
 

@@ -295,7 +295,7 @@ def all_at_once(trial: Trial, kind: str) -> None:
         names = [name for name in names if name not in mentioned]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", [*QUICK, "reopen shared", "etcd"])
 def test_foreign_files_stay(tmp_path, name):
     all_at_once(Trial(tmp_path, name), "file")

@@ -62,6 +62,7 @@ def interrupted_copy(*arguments: object) -> None:
     assert done.returncode == 130 and "the same command resumes" in done.stderr
 
 
+@pytest.mark.long(ci=True)
 def test_around_the_circle(
     directory: str, cluster: str, running_cluster: LocalCluster, etcd: str, tmp_path: Path
 ) -> None:

@@ -229,7 +229,7 @@ def test_values_expire_and_never_early(db: Any) -> None:
     assert time.time() - began >= 0.19
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("address", ["cluster", "etcd"], indirect=True)
 def test_counted_versions(address: str) -> None:
     with nokv.connect(address, timeout_s=TIMEOUT_S, versions="counted") as db:
@@ -286,6 +286,7 @@ def test_the_shell(address: str, db: Any) -> None:
     assert db[b"new"] == b"v"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["etcd", "tikv"], indirect=True)
 def test_the_redis_gateway(address: str) -> None:
     redis = pytest.importorskip("redis")

@@ -328,6 +328,7 @@ def test_programs_of_redis_py(port, program, protocol):
         program(client)
 
 
+@pytest.mark.long(ci=True)
 def test_programs_of_ioredis(port):
     if not shutil.which("node") or subprocess.run(["node", "-e", "require.resolve('ioredis')"]).returncode:
         pytest.skip("node does not find ioredis: npm install ioredis, and set NODE_PATH")

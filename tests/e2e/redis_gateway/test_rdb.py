@@ -74,6 +74,7 @@ def save(*keys):
         write_rdb(keys, file.write)
 
 
+@pytest.mark.long(ci=True)
 def test_a_dump_goes_in_and_out(nokv, source, tmp_path):
     assert json.loads(nokv("redis", "import", source.dump, *DATA, "--output", "json"))["keys"] == len(source.contents)
     with Gateway(*DATA) as gateway, Wire(gateway.port) as wire:

@@ -228,6 +228,7 @@ def test_tls_takes_writers_of_its_authority_or_a_password(tmp_path):
         assert [ping(password="sesame"), ping()] == [True, None]
 
 
+@pytest.mark.long(ci=True)
 def test_what_cannot_be_served_is_refused_with_the_reason(tmp_path, capfd):
     with nokv.open(tmp_path) as db:
         db.put(layout.CATALOG, b"\x03")

@@ -43,6 +43,7 @@ DIRECTORY_CASES = cases_of(ONLY_OF_DIRECTORIES) | {
 # -- running them -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, pytest.param(True, marks=pytest.mark.long(ci=True))])
 @pytest.mark.parametrize("inline", [False, True])
 async def test_a_directory_works_after_each_cancellation(memory_path, monkeypatch, shared, inline):

@@ -158,6 +158,7 @@ async def test_a_range_of_datetimes_needs_no_thread(db, threaded):
     assert not threaded
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("flushed", [False, True])
 async def test_large_values_and_many_keys_go_to_a_thread(db, threaded, flushed):
     many = {b"many %d" % number: b"" for number in range(5000)}
@@ -185,6 +186,7 @@ async def test_large_values_and_many_keys_go_to_a_thread(db, threaded, flushed):
     assert threaded
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("how", ["keys", "range"])
 async def test_a_scan_passes_many_deleted_keys_on_a_thread(db, threaded, how, reverse):
@@ -219,6 +221,7 @@ async def test_scans_pass_range_deletes_without_a_thread(db, threaded, how, reve
     assert "_fetch_chunk" not in threaded
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_thread_continues_a_scan_exactly_where_the_loop_gave_up(tmp_path, threaded, seed):
     random, outcomes = Random(seed), Counter()

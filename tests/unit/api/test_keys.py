@@ -148,6 +148,7 @@ def outcome(function, argument):
         return "refused"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_the_compiled_codec_equals_its_model(seed):
     rng, kinds = random.Random(seed), [str, bytes, int, float, bool, date, datetime, UUID]

@@ -85,6 +85,7 @@ def assert_comes_back(kind, value):
     assert re.sub(r"TzInfo\((0|UTC)\)", "datetime.timezone.utc", found) == repr(value)  # pydantic has its own UTC
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("style", CLASSES)
 def test_a_value_that_fits_its_shape_comes_back(style):
     rng, fitting = random.Random(style), 0
@@ -133,6 +134,7 @@ ANY_SCALAR = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("style", ["dataclass", "model"])
 @given(data=st.data())
 def test_each_shortcut_agrees_with_the_read_back(style, data):

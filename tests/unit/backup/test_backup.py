@@ -166,6 +166,7 @@ def test_a_repository_may_be_a_bucket(db: nokv.DB, tmp_path: Path) -> None:
     assert len(written) == len(set(written)) > 4
 
 
+@pytest.mark.long(ci=True)
 def test_a_killed_restore_starts_over(db: nokv.DB, tmp_path: Path) -> None:
     to, target = str(tmp_path / "place"), tmp_path / "restored"
     create_from_database(db, to)

@@ -80,7 +80,7 @@ def test_every_request_is_repeated(bucket, data, fault):
     check_restore(bucket.url, data)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("method", "ending"), [("PUT", "COMMITTED"), ("GET", ".sst"), ("GET", "/backups")])
 def test_a_request_without_an_answer_is_repeated(bucket, data, monkeypatch, method, ending):
     monkeypatch.setattr(objects, "TIMEOUTS_S", (0.3, 30.0))
@@ -191,6 +191,7 @@ def test_the_order_of_settings(tmp_path, monkeypatch):
             seen({}, **variables)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_profile", [False, True])
 @pytest.mark.parametrize("token", ["AWS_CONTAINER_AUTHORIZATION_TOKEN", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"])
 def test_requests_are_signed_as_boto3_would_sign_them(bucket, data, tmp_path, monkeypatch, token, has_profile):
@@ -291,6 +292,7 @@ def test_a_role_is_assumed_and_renewed_before_it_expires(bucket, data, tmp_path,
     assert len(issued) == 3 and issued[-1] in used and used <= set(issued)
 
 
+@pytest.mark.long(ci=True)
 def test_single_sign_on(bucket, data, tmp_path, monkeypatch):
     (tmp_path / "aws-config").write_text(
         "[profile work]\nsso_session = firm\nsso_account_id = 123456789012\nsso_role_name = backup\n"
@@ -326,6 +328,7 @@ def test_a_malformed_file_of_credentials_is_not_quoted(tmp_path, monkeypatch):
     assert "hush" not in str(caught.value)
 
 
+@pytest.mark.long(ci=True)
 def test_a_private_authority(bucket, data, tmp_path, monkeypatch):
     ok("cert", "init", tmp_path / "ca")
     ok("cert", "issue", tmp_path / "ca", "node", "--host", "127.0.0.1")
@@ -372,6 +375,7 @@ def test_a_wrong_endpoint_names_its_cause(bucket):
         assert done.returncode and says in done.stderr and "hidden" not in done.stderr, done.stderr
 
 
+@pytest.mark.long(ci=True)
 def test_a_forked_child_gets_an_error(bucket, data):
     program = (
         "import os, sys; from nokv.backup.catalog import newest; from nokv.errors import Forked\n"

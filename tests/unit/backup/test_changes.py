@@ -41,6 +41,7 @@ def change(db, rng):
             db.compact()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", sampled(range(count(15, 60, 60)), 60))
 def test_every_backup_restores_to_its_rows(tmp_path, monkeypatch, seed):

@@ -111,6 +111,7 @@ def test_an_old_backup_of_a_promoted_directory_can_be_promoted_again(tmp_path):
     assert init(str(tmp_path / "again")).outcome == "promoted"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("repaired_at", [None, "start", "end"])
 def test_a_new_database_does_not_continue_the_backups_of_release_0_9_0(tmp_path, repaired_at):
     extract(RELEASED / "61831c5a" / "directory_backup.tar.xz", tmp_path)

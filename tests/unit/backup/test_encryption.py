@@ -118,6 +118,7 @@ def test_changing_the_key_replaces_one_object_beside_a_running_follower(folder):
     assert "does not unlock" in call("backup", "list", "place", "--key-file", "key").stderr
 
 
+@pytest.mark.long(ci=True)
 def test_every_damaged_file_fails_verify_and_restore(folder):
     follow_some_writes(open_storage("place", key_file="key"))
     needed = [*folder.glob("place/2*/*.sst"), *folder.glob("place/2*/*.json"), *folder.glob("place/changes/*/0*")]

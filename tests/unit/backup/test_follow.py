@@ -204,6 +204,7 @@ def test_an_ingest_begins_a_new_base(data, place, tmp_path):
     assert [span.why for span in spans(place)] == ["tables were ingested", "the follower was stopped"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_followed_by_a_logged_write", [False, True])
 def test_unlogged_writes_need_a_base_after_their_flush(data, place, is_followed_by_a_logged_write):
     with following(data, place) as running, nokv.open(data) as db:
@@ -242,6 +243,7 @@ def test_a_bulk_write_is_a_gap_and_a_new_base(data, place):
     assert restored(place) == after
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["power cut", "older copy", "other directory"])
 def test_a_source_that_uses_its_sequences_again(data, place, tmp_path, monkeypatch, how):
     gate = Gate(monkeypatch)
@@ -370,6 +372,7 @@ def new_bases(monkeypatch):
     monkeypatch.setattr(resuming, "PAUSE_S_MAX", -1)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["stopped", "killed"])
 def test_a_follower_that_restarts_goes_on_with_its_chain(data, place, tmp_path, monkeypatch, ending):
     moments = {}
@@ -412,6 +415,7 @@ def test_a_resumed_chain_has_the_writes_in_earlier_segments_of_the_log(data, pla
     assert len(read_catalog(FolderStorage(str(place))).backups) == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("why", ["flushed", "other writes", "runs", "claimed", "other period"])
 def test_a_chain_is_not_resumed_in_doubt(data, place, tmp_path, monkeypatch, why):
     shutil.copytree(data, tmp_path / "older")
@@ -528,6 +532,7 @@ def test_failed_bases_are_removed_and_lists_are_read_once(data, place, monkeypat
     assert bucket.lists.count(f"{old}/BACKUP.json") == 1
 
 
+@pytest.mark.long(ci=True)
 def test_an_outage_of_the_bucket_is_reported_and_bounded(data, place, monkeypatch):
     monkeypatch.setattr(follow, "STALL_S", 0.05)
     monkeypatch.setattr(follow, "REMIND_S", 0.2)  # The first report may come before the first error.
@@ -616,6 +621,7 @@ def test_an_idle_follower_sends_two_requests_for_each_heartbeat(data, place, mon
     assert 2 * 3600 / HEARTBEAT_S <= 12 and HEARTBEAT_S < SILENCE_S_MAX
 
 
+@pytest.mark.long(ci=True)
 def test_a_removed_base_is_replaced_and_an_emptied_repository_is_reported(data, place, monkeypatch):
     monkeypatch.setattr(recording, "CHECK_S", 0.0)
     with following(data, place) as running, nokv.open(data) as db:
@@ -637,6 +643,7 @@ def test_a_removed_base_is_replaced_and_an_emptied_repository_is_reported(data, 
 # -- damage -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long(ci=True)
 def test_a_damaged_object_fails_verify_and_restore(data, place):
     with following(data, place) as running, nokv.open(data) as db:
         for number in range(2):
@@ -682,6 +689,7 @@ def test_a_killed_write_leaves_no_object(place, monkeypatch, can_rename):
 
 
 # -- pruning ----------------------------------------------------------------------------------------------------------
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("days_ahead", [6, 30])
 @pytest.mark.usefixtures("new_bases")
 def test_starts_with_a_clock_that_is_ahead_prune_nothing(data, place, days_ahead):

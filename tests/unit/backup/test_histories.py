@@ -144,6 +144,7 @@ def test_a_new_database_under_the_same_name_hides_nothing():
     assert_rivals(a=b"2", b=b"5")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_directory_that_is_moved_by_hand_goes_on(shared):
     write("a", b"1", shared=shared)
@@ -169,6 +170,7 @@ def test_a_checkpoint_continues_its_directory():
     assert back_up("b")[0].history_id == first.history_id and newest() == b"2"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("order", ["ab", "ba"])
 @pytest.mark.parametrize("writes", [[b"original"], [b"first", b"second", b"original"]])
@@ -229,6 +231,7 @@ def test_giving_up_a_history_keeps_the_past_of_its_successor(monkeypatch):
     assert assert_rivals(a=b"again", b=b"live")["b"] == live.history_id
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("ending", ["closed", "killed"])
 def test_the_unstored_writes_of_a_lost_machine_are_stale(ending, shared):
@@ -321,6 +324,7 @@ def test_a_container_keeps_its_default_source_under_new_host_names(monkeypatch):
     assert create_from_open_directory("staging", "place").backup.name.endswith("/staging")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("origin", ["copy", "image", "restore"])
 def test_another_machine_with_the_same_path_has_its_own_default_source(monkeypatch, origin):
     def work_on(host, name=None):
@@ -347,6 +351,7 @@ def test_another_machine_with_the_same_path_has_its_own_default_source(monkeypat
     }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_pruned", [False, True])
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("has_same_path", [False, True])
@@ -489,6 +494,7 @@ def test_no_word_of_a_time_is_dropped(text):
         parse_timestamp(text)
 
 
+@pytest.mark.long(ci=True)
 def test_the_stored_sample_of_format_4():
     """Directory `a` was backed up, and restored as `b`. Both have gone on, and only `b` was followed."""
     extract(Path(__file__).parents[2] / "data/backup/histories1.tar.xz", Path.cwd())

@@ -61,6 +61,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_copy_equals_its_source_whichever_tables_it_takes(name):
     change, tables = CHANGES[name]
@@ -85,6 +86,7 @@ def test_a_copy_equals_its_source_whichever_tables_it_takes(name):
         assert db.get(b"k0007") == b"newer" and not db.verify().damaged
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("unflushed", [None, b"a", b"k1500+", b"z"])
 def test_pages_are_compared_whole_up_to_the_first_row_that_no_table_has_brought(unflushed, monkeypatch):
     monkeypatch.setattr("nokv.backup.transfer.directory.PACKED_PAGE_BYTES", 2000)

@@ -22,6 +22,7 @@ def test_many_keys_at_once(cache):
         cache.get_many("az")
 
 
+@pytest.mark.long(ci=True)
 def test_set_many_keeps_the_size_limit(cache):
     cache.set_many((number, bytes(10_000)) for number in range(600))
     assert 50 < len(cache) < 260 and 599 in cache

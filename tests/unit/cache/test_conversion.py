@@ -42,6 +42,7 @@ def test_a_cache_moves_and_is_recorded_only_if_it_is_alone(tmp_path, prefix, pro
     assert is_cache_only(str(tmp_path)) == (program == "none")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", [MARKED, UNMARKED])
 def test_an_interrupted_move_leaves_a_whole_cache(tmp_path, monkeypatch, prefix):
     monkeypatch.setattr(conversion, "BATCH_ROWS_MAX", 3)

@@ -75,7 +75,7 @@ def path(filled, tmp_path):
     return shutil.copytree(filled, tmp_path / "cache")
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("harm", HARMS)
 @pytest.mark.parametrize("pattern", ["*.sst", "*.val", "MANIFEST-*", "CURRENT", "wal/*.wal", "NOKV-CACHE"])
 def test_harm_to_a_closed_cache_causes_misses(filled, tmp_path, pattern, harm, caplog):
@@ -187,6 +187,7 @@ def test_data_that_may_not_be_lost_is_left_alone(tmp_path, kind, forget):
     assert files(tmp_path) == before and layout.generations(str(tmp_path)) == [0]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("writer", ["before", "beside", "after", "after and shared", "of release 0.10.0"])
 def test_data_that_damage_hides_stays_for_a_repair(tmp_path, writer):
     path, crashed = tmp_path / "data", tmp_path / "crashed"

@@ -85,7 +85,7 @@ def check_beside_foreign_data(db, location, arrangement):
 ARRANGEMENTS = ["data first", "cache first", "earlier release"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("arrangement", ARRANGEMENTS)
 def test_foreign_keys_and_families_stay_in_a_directory(tmp_path, arrangement):
     with nokv.open(tmp_path, shared=True, **engine_options(LIMIT)) as db:

@@ -190,6 +190,7 @@ def memoize(request, memory_path):
         yield decorator(cache)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(2))
 def test_calls_share_a_result_exactly_if_their_values_are_the_same(memoize, monkeypatch, seed):
     rng, results = random.Random(seed), {}
@@ -212,6 +213,7 @@ def test_a_hit_has_the_types_of_the_first_result(cache, seed):
         assert shape(value(number)) == shape(value(number)) == shape(build(recipe)), f"seed {seed}"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_functions_share_results_exactly_if_they_hold_the_same_immutable_values(cache, holder):
     values = [
@@ -231,6 +233,7 @@ def test_functions_share_results_exactly_if_they_hold_the_same_immutable_values(
     assert results[: len(values)] == results[len(values) :] and len(set(results)) == len(values)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_a_function_that_holds_anything_else_has_results_of_its_own(cache, holder):
     for value in ([], ({},), Plain(1), Frozen([]), threading.Lock(), object(), numpy.zeros(1), capturing([])):
@@ -444,6 +447,7 @@ cache.close()
 """
 
 
+@pytest.mark.long(ci=True)
 def test_results_are_shared_between_processes(memory_path):
     def run(seed):
         command = [sys.executable, "-c", SCRIPT, memory_path]

@@ -64,7 +64,7 @@ def test_space_follows_a_mix_of_writes(memory_path, seed):
         assert stats["compaction"]["bytes_written"] < 15 * written
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("before", ["nothing", "other entries", "data of the program"])
 def test_entries_that_fit_the_limit_stay(memory_path, before):
     path, size, rng = memory_path / "cache", 20_000, Random(0)

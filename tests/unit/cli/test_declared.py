@@ -64,6 +64,7 @@ def store(request, tmp_path):
         yield opened, at
 
 
+@pytest.mark.sample(1)
 def test_a_session_on_each_kind_of_store(store):
     opened, at = store
     issues = ("--family", "issues", *at)

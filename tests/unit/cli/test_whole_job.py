@@ -45,6 +45,7 @@ def sh(line):
 
 
 # -- comments ---------------------------------------------------------------------------------------------------------
+@pytest.mark.long(ci=True)
 def test_a_comment_in_a_script_names_no_keys():
     fill(dict.fromkeys([b"a", b"b", b"c", b"admin", b"#"], b"1"))
     commands = shlex.quote("del a  # the admin's key\ndel b # admin")
@@ -131,6 +132,7 @@ def test_a_dash_takes_only_input_that_is_meant_for_it():
 
 
 # -- listings ---------------------------------------------------------------------------------------------------------
+@pytest.mark.long(ci=True)
 def test_a_pipe_gets_every_row_with_its_whole_key_and_value():
     fill(ROWS)
     lines = [f"{key.decode()}  {value.decode()}" for key, value in ROWS.items()]

@@ -124,6 +124,7 @@ async def test_scattered_keys_do_not_cost_each_region_a_request_for_each_slice(c
         assert [pair async for pair in db.scan()] == sorted(dict(pairs).items())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["plain", "typed", "update"])
 async def test_a_generator_is_read_only_a_little_ahead(cluster: FakeCluster, form: str) -> None:
     cluster.split(b"0050")

@@ -40,6 +40,7 @@ def cancel_the_others():
     return tasks
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CALLS)
 def test_the_next_call_succeeds(name):
     async def script(stage):

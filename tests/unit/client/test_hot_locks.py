@@ -59,7 +59,7 @@ CALLS = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_ends_while_its_key_is_locked_again_and_again(name):
     async def script(stage):

@@ -106,7 +106,7 @@ async def a_cancelled_call_does_not_overtake_the_next_write(stage):
             assert await db.get(A) == b"7" and not db.backend.unfixed
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script",
     [

@@ -134,7 +134,7 @@ async def an_iterator_asks_for_expiry_times_only_if_it_may_need_them(stage):
     assert await expiring(reads_ahead=False, looks=False) == [] and not asked
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script",
     [

@@ -99,6 +99,7 @@ WRITES = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_a_refused_write_sends_nothing_while_it_waits_and_goes_on_at_once(write):
     async def script(stage):
@@ -118,6 +119,7 @@ def test_a_refused_write_sends_nothing_while_it_waits_and_goes_on_at_once(write)
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_a_client_that_only_repeats_a_refused_write_gets_past_claims_without_a_gap(write, monkeypatch):
     """The clients of release 0.10.0 do not queue."""
@@ -183,6 +185,7 @@ def test_short_calls_of_many_clients_do_not_all_need_priority_once_one_has_had_i
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("reverse", "keeps_first"), [(False, False), (True, False), (False, True)])
 def test_taking_the_first_rows_fetches_each_only_a_few_times(reverse, keeps_first):
     async def script(stage):

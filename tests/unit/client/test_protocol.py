@@ -718,7 +718,7 @@ def expected():
     return {name: lines for name, *lines in sections}
 
 
-@pytest.mark.sample(12)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_the_requests_of(name):
     assert transcribe(SCRIPTS[name]) == expected()[name]

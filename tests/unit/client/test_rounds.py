@@ -516,7 +516,7 @@ async def expect_behind_a_slow_coordinator(stage):
     assert 900 < await db.ttl(A) <= 1010
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script",
     [

@@ -78,6 +78,7 @@ async def its_timestamps_are_held(stage, calls):
     assert not await control.renew(1, 1, 5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script",
     [

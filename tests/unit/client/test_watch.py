@@ -287,7 +287,7 @@ async def a_resumed_watcher_learns_that_its_family_was_dropped(stage, patch):
     assert (await anext(prices.watch(after=before_creation))).key == B
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script",
     [

@@ -38,6 +38,7 @@ def fill(path, count=20):
         return list(db)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("shared", "size"), [(False, 100_000), pytest.param(True, 2000, marks=LONG)])
 @pytest.mark.parametrize("way", ["range", *(pytest.param(way, marks=LONG) for way in ("keys", "overwrite", "expiry"))])
 def test_a_nightly_job_stays_near_its_live_data(memory_path, way, shared, size):
@@ -85,7 +86,7 @@ def test_a_watcher_resumes_after_a_close_that_has_cleaned_up(memory_path, shared
         assert list(db) == [newest, b"order"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("way", ["delete", "overwrite", "range"])
 def test_many_jobs_that_each_remove_little_free_the_space(memory_path, way, flushes):

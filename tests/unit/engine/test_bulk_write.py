@@ -48,6 +48,7 @@ def test_the_pairs_are_durable_without_the_log():
     assert list(stepped.db.scan()) == after_power_loss(stepped.files) == PAIRS
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", CRASH_MODES)
 def test_a_crash_at_any_disk_operation_leaves_a_prefix(mode):
     pairs, lengths = random.Random(1).sample(PAIRS, 70), []

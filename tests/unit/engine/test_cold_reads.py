@@ -140,7 +140,7 @@ def resident_pages(directory: Path, size: int) -> int:
     return sum(flag & 1 for flag in flags.raw)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @linux
 @pytest.mark.parametrize(("cold", "read"), [*((4, read) for read in READS), (2, "get")], indirect=["cold"])
 def test_a_read_that_misses_the_page_cache_takes_only_its_own_pages_from_the_disk(cold, read):

@@ -59,6 +59,7 @@ def assert_every_read_fails(db):
         db.check()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("size", [TABLE_VALUE_BYTES, FILE_VALUE_BYTES])
 @pytest.mark.parametrize("compresses", [False, True])
 @pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
@@ -98,6 +99,7 @@ def test_every_part_of_a_value_is_checked(memory_path, size):
         db.check()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("threshold", [0, 1])
 def test_values_of_every_length_are_copied_whole(memory_path, threshold):
     """The lengths surround the one from which the checksum takes 128 bytes at a time, and a file's pieces."""

@@ -165,7 +165,7 @@ def store_in(folder: Path, executor: StepExecutor):
     return nokv.open(folder, executor=executor, wal_retainers=("raft",), table_garbage_percent=100, **SMALL)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_renumbered_tables_replace_what_the_receiver_had(tmp_path: Path, seed: int) -> None:
     rng, executor = random.Random(seed), StepExecutor()

@@ -158,6 +158,7 @@ def test_without_a_thread_the_log_is_the_same(tmp_path: Path) -> None:
     small.close()
 
 
+@pytest.mark.long(ci=True)
 @linux_only
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
 def test_the_child_of_a_fork_has_no_such_thread_and_does_not_wait_for_it(tmp_path: Path) -> None:
@@ -182,6 +183,7 @@ def test_the_child_of_a_fork_has_no_such_thread_and_does_not_wait_for_it(tmp_pat
     assert not prefaulter.running
 
 
+@pytest.mark.long(ci=True)
 @linux_only
 def test_a_database_that_is_dropped_ends_its_threads(tmp_path: Path) -> None:
     before = set(os.listdir("/proc/self/task"))  # Threads of earlier tests may still be exiting, so a count would fall.

@@ -31,6 +31,7 @@ def readable_by_others(path):
     return [path] if mode & (stat.S_IRGRP | stat.S_IROTH) and path.stat().st_size else []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("closed", ["home", "home/data"])
 def test_copies_are_private_in_new_folders_and_in_open_ones(public, shared, closed):

@@ -171,6 +171,7 @@ def test_a_reader_outlives_killed_writers(tmp_path: Path, rounds: int) -> None:
                 assert dict(other) == dict(db)
 
 
+@pytest.mark.long(ci=True)
 def test_a_frozen_view_until_refresh(tmp_path: Path) -> None:
     path = str(tmp_path / "db")
     with nokv.open(path) as db:

@@ -346,6 +346,7 @@ def test_refused(tmp_path: Path) -> None:
     assert nokv.check(tmp_path / "db").healthy
 
 
+@pytest.mark.long(ci=True)
 def test_repair_survives_a_crash_at_every_operation() -> None:
     """The log and CURRENT are damaged. Wherever the repair crashes, the next one must yield the same contents."""
 

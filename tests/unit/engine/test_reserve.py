@@ -91,6 +91,7 @@ def test_a_torn_write_of_the_manifest_is_repeated_with_a_piece_of_the_reserve(tm
     assert nokv.check(tmp_path).healthy and nokv.check(tmp_path).entries == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_torn", [True, False])
 @pytest.mark.parametrize("value_bytes", [10, 100_000])
 @pytest.mark.parametrize("step", ["flush", "merge", "rewrite"])

@@ -107,6 +107,7 @@ def flip_bits(encoding, step):
         assert (changed, report.lost_ranges) == (0, ())
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("encoding", sampled(ENCODINGS, 5))
 def test_lost_sectors_and_a_lost_end_are_reported(encoding):
     files, path = make(encoding)

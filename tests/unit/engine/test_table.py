@@ -40,6 +40,7 @@ from tests.unit.engine.tables import (
 CODECS = pytest.mark.parametrize("codec", ["none", "lz4", "zstd"])
 
 
+@pytest.mark.sample(1)
 @CODECS
 @given(entries=ENTRIES, extra=KEYS, bloom=st.sampled_from([0, 10]))
 def test_table_agrees_with_the_model(codec: str, entries: list[Entry], extra: bytes, bloom: int) -> None:

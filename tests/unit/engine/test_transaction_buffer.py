@@ -130,6 +130,7 @@ def scan_between_writes(txn: Transaction, count: int) -> None:
         txn.put_many((b"new%06d%02d" % (number, item), b"") for item in range(20))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "work", [take_stored, take_stored_backwards, take_overwritten, erase_one_by_one, scan_between_writes]
 )

@@ -252,6 +252,7 @@ def test_moving_a_table_rewrites_nothing() -> None:
     assert len(contents(reopen(versions))) == 300
 
 
+@pytest.mark.long(ci=True)
 def test_an_ingest_leaves_the_removal_of_dropped_tables_to_the_compaction_thread() -> None:
     versions = fresh()
     flush(versions, [(key(i), i + 1, b"v") for i in range(10)])
@@ -267,6 +268,7 @@ def test_an_ingest_leaves_the_removal_of_dropped_tables_to_the_compaction_thread
     assert not old & set(sst_names(versions.files))
 
 
+@pytest.mark.long(ci=True)
 def test_a_dropped_table_stays_while_it_is_read() -> None:
     versions = fresh()
     flush(versions, [(key(i), i + 1, b"v") for i in range(10)])
@@ -603,6 +605,7 @@ def test_reversed_and_overlapping_ranges(donor: VersionSet) -> None:
         export_tables(donor, "out", [("nobody", None, None)], 400)
 
 
+@pytest.mark.long(ci=True)
 def test_linked_tables_are_the_same_inodes(tmp_path: Path) -> None:
     files = OsFiles()
     versions = VersionSet(str(tmp_path), files, SMALL)

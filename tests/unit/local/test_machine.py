@@ -67,6 +67,7 @@ def test_each_folder_has_its_own_key_and_works_in_another_place() -> None:
     assert "several machines" in call("cluster", "up", "--db", "moved", "--detach").stderr
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("writes", [0, 1, 2, 3, 4, 19])
 def test_an_interrupted_init_continues(writes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def write(path: Path, data: bytes) -> None:

@@ -56,6 +56,7 @@ def test_a_value_that_its_column_cannot_hold_is_named(nokv_db, fields, problem):
         issues.columns().read_all()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("library", ["duckdb", "polars", "pandas"])
 def test_other_libraries_read_the_columns(nokv_db, library):
     module = pytest.importorskip(library)

@@ -45,6 +45,7 @@ def records(place, name="issues"):
         return dict(db.family(name).typed(key=int, value=Issue).scan())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kinds", [("directory", "directory"), ("directory", "cluster"), ("cluster", "directory")])
 @pytest.mark.parametrize("options", [(), ("--family", "issues"), ("--family", "issues", "--to-family", "old")])
 def test_the_declaration_the_indexes_and_the_counter_arrive(place, kinds, options):

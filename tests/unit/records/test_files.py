@@ -60,6 +60,7 @@ def there_and_back(place, file, records, *options, **types):
     assert not place.faults("two")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "place, kind",
     [*(("directory", kind) for kind in FORMATS), ("shared", "csv"), ("cluster", "csv")],

@@ -68,6 +68,7 @@ async def test_patch_keeps_the_expiry_and_moves_the_entries(db):
         await resolved(issues.patch(1, pionts=2))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("expiring", [1, 2], ids=["the patched record", "another record"])
 async def test_a_transaction_may_patch_beside_the_first_time_to_live_of_a_family(db, expiring):
     issues = await declare_issues(db)
@@ -212,6 +213,7 @@ class Second:
     euros: float
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_declared", [False, True])
 async def test_an_old_class_keeps_the_fields_that_it_lacks(stores, is_declared):
     async def view_of(db, kind):

@@ -42,6 +42,7 @@ def ask(place, capsys):
     return ask
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["directory", "shared", "cluster"], indirect=True)
 def test_groups_and_joins(ask, monkeypatch):
     monkeypatch.setattr(columns, "BATCH_ROWS", 10)
@@ -83,6 +84,7 @@ def test_every_type_is_printed(place, ask, capsys):
     assert json.loads(capsys.readouterr().out) == {"schema_version": 1, "kind": "sql", "row": {"kind": 1}}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "query, problem",
     [

@@ -51,6 +51,7 @@ def assert_summarizes(summaries, readings, field):
         assert found.sum == (sum(values) if field == "ticks" else pytest.approx(math.fsum(values), rel=1e-12))
 
 
+@pytest.mark.sample(1)
 async def test_summaries_equal_those_of_python(db):
     view = await resolved(db.declare("readings", key="id", value=Reading, indexes={"sensor": ("sensor", "ticks")}))
     readings = make_readings(2500)  # more than an event loop reads inline

@@ -279,6 +279,7 @@ class TakesAndDies(root_pb2_grpc.RootServicer):
         raise AssertionError
 
 
+@pytest.mark.long(ci=True)
 async def test_a_write_that_may_have_happened_is_indeterminate_even_if_nobody_is_trusted_afterwards(
     identities: Path, tmp_path: Path
 ) -> None:

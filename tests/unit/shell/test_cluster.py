@@ -266,6 +266,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     return {**kept, **state, "PYTHONPATH": f"{ROOT}:{ROOT / 'shell'}", "TERM": "xterm"}
 
 
+@pytest.mark.long(ci=True)
 def test_on_a_terminal(planes: FakePlanes, tmp_path: Path) -> None:
     planes.data[b"user:1"] = b"\x1b]0;pwned\x07"
     planes.data[b"user:2"] = b'{"price":1.50,"tags":[]}'

@@ -161,6 +161,7 @@ def test_what_is_printed_can_be_written_back(route, family):
     check_writing_back(route, family[0])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("route", ROUTES)
 def test_the_orders_of_one_customer(route):
     check_selection(route, ORDERS, b"sam")

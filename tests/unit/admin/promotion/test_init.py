@@ -123,6 +123,7 @@ def test_every_milestone_has_its_own_hint(workdir: str) -> None:
     assert len(hints) == 6
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("milestone", sampled(MILESTONES, 5))
 def test_kill_at_every_milestone(workdir: str, milestone: str) -> None:
     command = [sys.executable, "-m", "nokv.cli", "migrate", "init", "--workdir", workdir]

@@ -70,6 +70,7 @@ def test_an_interrupted_promotion_is_undone(tmp_path: Path, milestone: str) -> N
     check_standalone(workdir)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("step", sampled(STEPS, 5))
 def test_killed_after_every_step(seed: str, step: str) -> None:
     command = [sys.executable, "-m", "nokv.cli", "migrate", "rollback", "--workdir", seed, "--confirm", "db"]

@@ -135,6 +135,7 @@ def test_the_checkpoint_is_written_before_the_call(picture: Any, workdir: str) -
     assert picture.calls == []
 
 
+@pytest.mark.long(ci=True)
 def test_a_learner_that_never_arrives_is_not_promoted(picture: Any) -> None:
     picture.faults.add("snapshot-never-arrives")
     with pytest.raises(DeadlineExceeded, match="does not host"):
@@ -154,7 +155,7 @@ def test_a_learner_that_is_behind_is_waited_for(picture: Any) -> None:
     assert picture.calls == ["add 201", "add 301", "promote 201 301", "promote 201 301"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     ("fault", "side"),
     [("promotion-is-lost", "the leader does not show"), ("target-misses-promotion", "the target does")],

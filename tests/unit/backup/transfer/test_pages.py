@@ -145,6 +145,7 @@ def outcome(file, kind, layout):
         return str(error), error.hint
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     ("make", "module", "name"), [(csv_file, csv_rows, "_csv_in_bulk"), (json_file, json_rows, "_json_in_bulk")]

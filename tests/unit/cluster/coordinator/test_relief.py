@@ -146,6 +146,7 @@ def test_a_load_that_ends_is_no_failure_of_spreading() -> None:
     assert world.run(60) == 0 and world.leading() == 3
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", sampled(range(counts.count(4, 8, 400)), 4))
 def test_any_cluster_that_triples_gets_faster_and_comes_to_rest(seed: int) -> None:

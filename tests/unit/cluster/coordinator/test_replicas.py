@@ -156,6 +156,7 @@ def test_a_recovered_region_gets_replicas_again():
 # -- whole clusters ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", sampled(range(counts.count(4, 12, 120)), 4))
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:

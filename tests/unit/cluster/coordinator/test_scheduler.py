@@ -304,6 +304,7 @@ def test_leaders_come_to_rest_under_any_steady_load(seed: int) -> None:
     assert settle(cluster, 130) == 0
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", sampled(range(counts.count(10, 40, 400)), 10))
 def test_random_loads_come_nearer_to_each_other_and_then_rest(seed: int) -> None:

@@ -429,6 +429,7 @@ async def test_a_removal_waits_while_the_vote_of_its_member_is_needed(tmp_path: 
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_one_grows_to_three_and_shrinks_again(tmp_path: Path) -> None:
     async with Roots(tmp_path, 1) as roots, asyncio.timeout(90):
         client = roots.client()

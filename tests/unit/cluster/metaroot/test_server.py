@@ -79,6 +79,7 @@ async def test_refusals_come_back_as_our_errors(tmp_path: Path) -> None:
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_three_survive_one_and_not_two(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots:
         client = roots.client()

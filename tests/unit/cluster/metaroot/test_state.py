@@ -464,6 +464,7 @@ def test_likely_histories_fold(draw: st.DataObject, length: int) -> None:
     assert state_from_pb(*(chunk for chunk, _ in state_chunks(log.state, 1))) == log.state
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.lists(EVENTS, min_size=1, max_size=4), max_size=30))
 def test_state_equals_fold_of_log(batches: list[list[RootEvent]]) -> None:

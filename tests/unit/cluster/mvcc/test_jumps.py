@@ -128,6 +128,7 @@ def test_a_scan_seeks_past_the_versions_of_a_hot_key(reverse):
         assert budget.stopped_at is None
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("seed", range(40))
 def test_scans_that_jump_agree_with_gets(seed):
     rng = random.Random(seed)

@@ -40,6 +40,7 @@ def test_ranges_are_joined() -> None:
     assert disjoint(ranges) == [(b"a", b"b"), (b"c", b"e"), (b"x", b"")]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 @drawn_from(ENGINE, STORE)
 def test_readers_agree_with_a_model_before_and_after_a_sweep(tmp_path: Path, seed: int) -> None:

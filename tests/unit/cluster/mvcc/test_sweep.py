@@ -74,6 +74,7 @@ def versions(tmp_path: Path) -> Versions:
     return Versions(tmp_path / "db")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(10, 60, 600)))
 @drawn_from(ENGINE, STORE)
@@ -185,6 +186,7 @@ def test_a_step_counts_the_search_for_promoted_records_and_does_not_repeat_it_fo
     assert 5 < removed(swept_ts=4) < 25
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("compacted", [False, True])
 def test_promoted_records_in_tables_go_without_being_read(tmp_path: Path, compacted: bool) -> None:
     """Most blocks of the promoted table are damaged, so a sweep that read them would raise."""

@@ -71,6 +71,7 @@ def write(db, records):
         handle.delete(key) if value is None else handle.put(key, value)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_the_compiled_steps_write_and_answer_the_same(tmp_path, seed):
     rng, now_ts, earlier, usual, locked = random.Random(seed), 1000 * MS, [], Counter(), LockedKeys()

@@ -198,6 +198,7 @@ def test_snapshots_agree_with_real_time_and_reads_write_nothing():
     play(program)
 
 
+@pytest.mark.long(ci=True)
 def test_writes_without_a_coordinator_never_enter_an_earlier_snapshot():
     async def program(sim, reader, writer):
         await writer.put_many(dict.fromkeys(KEYS, b"old"))
@@ -223,6 +224,7 @@ def test_writes_without_a_coordinator_never_enter_an_earlier_snapshot():
     play(program)
 
 
+@pytest.mark.long(ci=True)
 def test_a_snapshot_and_a_ttl_outlive_their_coordinator():
     async def program(sim, reader, writer):
         await writer.put(b"0-key", b"old")

@@ -125,6 +125,7 @@ def test_two_phases_keep_the_time(sim: Sim) -> None:
     assert sim.get(list(keys)) == [None, None]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", sampled(range(4), 4))
 @drawn_from(CLUSTER)
 @mock.patch("nokv.cluster.raftstore.replica.reads.ANSWER_BYTES_MAX", 1 << 20)

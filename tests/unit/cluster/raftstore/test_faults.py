@@ -142,6 +142,7 @@ def test_a_read_that_goes_back_behind_an_indeterminate_write_is_noticed() -> Non
 
 # Seed 12 found that an intermediate compaction mark in the Raft log was treated as a gap. The other seeds install
 # snapshots.
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", sampled([0, 1, 6, 12, 19, 23], 3))
 def test_seed(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed)

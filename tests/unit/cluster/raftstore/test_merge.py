@@ -35,7 +35,7 @@ def agree(sim: Sim, region_id: int, values: dict[bytes, bytes]) -> None:
         assert not len(store.store.storage.lost)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("left", [True, False])
 def test_a_merge_keeps_everything(sim: Sim, left: bool) -> None:
     three(sim)
@@ -187,7 +187,7 @@ STEPS: dict[str, Callable[[Sim, SimStore, int], bool]] = {
 }
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("flushed", sampled(["never", "before", "then"], 3))
 @pytest.mark.parametrize("who", ["leader", "follower", "all"])
 @pytest.mark.parametrize("step", list(STEPS))

@@ -47,6 +47,7 @@ from tests.unit.cluster.raftstore.sim import submit
 cluster = node_cluster.cluster
 
 
+@pytest.mark.long(ci=True)
 async def test_the_whole_life_of_a_region(cluster: NodeCluster) -> None:
     seed(cluster.directory / "store-1", PLAIN)
     first = await cluster.start(1)

@@ -65,6 +65,7 @@ def three(sim: Sim) -> None:
         sim.expand(store_id, 100 + store_id)
 
 
+@pytest.mark.long(ci=True)
 def test_large_values_are_replicated_and_survive_restarts(sim: Sim) -> None:
     three(sim)
     value = Random(1).randbytes(LARGE)

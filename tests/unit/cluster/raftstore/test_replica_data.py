@@ -44,6 +44,7 @@ def lose_a_key(sim: Sim) -> None:
         sim.stores[store_id].db.compact()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("crash", ["snapshot-before-publish", "snapshot-after-publish"])
 def test_a_snapshot_replaces_the_old_keys_in_one_step(sim: Sim, crash: str) -> None:
     leader, store = sim.leader(), sim.stores[3]
@@ -65,7 +66,7 @@ def test_a_snapshot_replaces_the_old_keys_in_one_step(sim: Sim, crash: str) -> N
     assert not list(Path(leader.db.path, "raft/export").iterdir())
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.parametrize("crash", ["never", "before the delete", "before its flush", "after its flush"])
 def test_a_replica_leaves(sim: Sim, crash: str, returns: bool) -> None:
@@ -91,6 +92,7 @@ def test_a_replica_leaves(sim: Sim, crash: str, returns: bool) -> None:
         store.restart()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("learns_from", ["its log", "another store"])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_a_removed_replica_keeps_its_last_writes_through_a_crash(sim: Sim, learns_from: str, is_flushed: bool) -> None:

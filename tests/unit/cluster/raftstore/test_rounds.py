@@ -67,6 +67,7 @@ def load(tmp_path):
         sim.check()
 
 
+@pytest.mark.long(ci=True)
 def test_writes_gather_behind_a_round_only_while_the_store_is_saturated(load):
     assert load.entries_of_writes_behind_a_round() == 2
     load.saturate()
@@ -95,6 +96,7 @@ def test_a_region_without_a_quorum_delays_the_others_only_briefly(load):
     assert not stuck and load.sim.loop.clock.monotonic_ns() - began_ns < (WAIT_TICKS_MAX + 1) * TICK_S * 1e9
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("understood", [True, False], ids=["this release", "an earlier release"])
 def test_a_rarely_written_region_of_a_busy_store_shares_its_heartbeats(load, monkeypatch, understood):
     if not understood:

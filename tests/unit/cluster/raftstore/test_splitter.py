@@ -127,6 +127,7 @@ async def test_a_busy_region_is_split_in_the_middle_of_its_load(
     assert first.regions()[0].end_key == b"key-01750"
 
 
+@pytest.mark.long(ci=True)
 async def test_a_region_with_one_hot_key_rests(
     cluster: NodeCluster, hurried: None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -153,6 +154,7 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
     await cluster.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(cluster: NodeCluster) -> None:
     node, ended = cluster.nodes[1], asyncio.get_running_loop().create_future()
     await cluster.start(3)

@@ -210,6 +210,7 @@ def test_all_regions_of_a_store_share_one_budget(store, steps):
     assert 0.8 / SHARE < share < 1.4 / SHARE
 
 
+@pytest.mark.long(ci=True)
 def test_slow_sweeps_keep_pace_with_the_writes(store, steps, monkeypatch):
     monkeypatch.setattr(sweeps, "SAMPLE_WRITES", 1)
     store.entry_ns, keys, random = 1_000_000, names(b"a", 1000), Random(1)

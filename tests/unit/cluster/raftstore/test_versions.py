@@ -127,7 +127,7 @@ def test_promoted_values_that_expire_have_no_version(tmp_path: Path) -> None:
     sim.close()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", sampled(range(5), 3))
 @drawn_from(CLUSTER)
 def test_any_writes_against_a_model(sim: Sim, seed: int) -> None:
