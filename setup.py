@@ -47,8 +47,8 @@ RUNTIME = "nokv._ext.runtime.utility"
 LEVELS = {
     # Every indexed record, every pipelined Redis command, or every Raft entry passes through these.
     "-O2": """
-        typed.arrays typed.entries typed.fields typed.kinds typed.parts cluster.raftcodec redis.dispatch redis.heads
-        redis.keyspace redis.parser redis.ranks redis.replies redis.unit redis.uses
+        typed.arrays typed.entries typed.fields typed.kinds typed.parts typed.rows typed.shapes cluster.raftcodec
+        redis.dispatch redis.heads redis.keyspace redis.parser redis.ranks redis.replies redis.unit redis.uses
     """,
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
     "-O1": """

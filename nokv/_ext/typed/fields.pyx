@@ -28,6 +28,7 @@ from nokv._ext.typed.tokens cimport Span, span_between, word_at
 from numbers import Number
 
 from nokv._ext.typed.kinds import Misfit
+from nokv.errors import UsageError
 
 cdef dict SOURCES = {"key": FROM_KEY, "value": FROM_VALUE, "entry": FROM_ENTRY}
 cdef dict FORMS = {"json": AS_JSON, "parts": AS_PARTS, "str": AS_TEXT, "bytes": AS_BYTES, "int": AS_INT}
@@ -280,10 +281,8 @@ cdef class Summary:
             return 0
         if self.value_count == 0:
             self.min = self.max = value
-        elif value < self.min:
-            self.min = value
-        elif value > self.max:
-            self.max = value
+        else:
+            self.widen(value, value)
         self.value_count += 1
 
         if type(value) is float:
@@ -297,6 +296,18 @@ cdef class Summary:
             self.has_others = True
             return 0
         self.other_sum = value if self.other_sum is None else self.other_sum + value
+        return 0
+
+    cdef int widen(self, least, greatest) except -1:
+        """Let `min` and `max` include these values."""
+        try:
+            if least < self.min:
+                self.min = least
+            if greatest > self.max:
+                self.max = greatest
+        except TypeError as error:
+            problem = f"the field has no minimum and maximum, because {least!r:.60} and {self.min!r:.60} cannot be compared"
+            raise UsageError(problem, hint="summary(by=FIELD) counts the rows that have each value") from error
         return 0
 
     cdef inline int add_float(self, double real) noexcept:
@@ -337,7 +348,7 @@ cdef class Summary:
 
     def _add_part(self, Py_ssize_t count, Py_ssize_t value_count, least, greatest, exact, real_sum, double lost):
         if value_count and self.value_count:
-            self.min, self.max = min(self.min, least), max(self.max, greatest)
+            self.widen(least, greatest)
         elif value_count:
             self.min, self.max = least, greatest
         self.count += count

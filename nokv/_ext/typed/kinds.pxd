@@ -33,7 +33,7 @@ cdef class Kind:
     cdef dict numbers                   # of the fields, by their stored names
     cdef Py_ssize_t required            # the number of fields without a default
     cdef object convert
-    cdef Py_ssize_t next_field(self, Members* members, Py_ssize_t expected) except -3
+    cdef Py_ssize_t next_by_name(self, Members* members) except -3
     cdef int find_fields(self, Span record, const char* is_wanted, Py_ssize_t wanted_count, Span* found) except -1
     cdef bint is_none(self, Span span) noexcept
     cdef Span or_default(self, Py_ssize_t number, Span span) except *

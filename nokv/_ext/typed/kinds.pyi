@@ -1,6 +1,7 @@
 from collections.abc import Callable
 from typing import Any, final
 
+from nokv._ext.typed.rows import Decoder
 from nokv.api.schema.model import Type
 
 class Misfit(ValueError):
@@ -25,9 +26,8 @@ class Variants:
     def type_of(self, data: bytes) -> Type | None: ...
 
 @final
-class NotingDecoder:
+class NotingDecoder(Decoder):
     def __init__(self, kind: Kind, decode: Callable[[bytes], Any]) -> None: ...
-    def decode(self, data: bytes) -> Any: ...
 
 def split_object(data: bytes) -> dict[str, bytes] | None: ...
 def split_array(data: bytes) -> list[bytes] | None: ...

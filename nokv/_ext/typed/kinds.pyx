@@ -10,11 +10,14 @@ Stored bytes are untrusted. Anything that does not fit raises `Misfit`, which na
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.datetime cimport datetime_new, import_datetime
+from cpython.object cimport PyObject
+from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
 from cpython.unicode cimport PyUnicode_DecodeUTF8
 from libc.stdint cimport int64_t, uint64_t
-from libc.string cimport memcmp, memset
+from libc.string cimport memcmp
 
 from nokv._ext.typed.numbers cimport SHORT_DIGITS_MAX, parse_integer, parse_short_number
+from nokv._ext.typed.rows cimport Decoder, decoded_by, decoder_behind
 from nokv._ext.typed.tokens cimport (
     Members, Span, is_null, is_space, next_member, open_members, skip_printable, skip_space, skip_string, skip_value, span_between,
     word_at,
@@ -76,18 +79,8 @@ cdef class Kind:
             self.has_records = type.traits.variants is not None
 
     # -- finding fields -----------------------------------------------------------------------------------------------
-    cdef inline Py_ssize_t next_field(self, Members* members, Py_ssize_t expected) except -3:
-        """Move to the next value of a record, and return the number of its field, or UNKNOWN_FIELD, or NO_MORE_FIELDS.
-
-        Most records have their fields in the order of the class, and no spaces, so the name that is `expected` is tried first."""
-        cdef const char* p = members.p + members.has_begun
-        cdef Span name
-        if expected < len(self.names):
-            name = span_of(<bytes>self.names[expected])
-            if name.size < members.end - p and (not members.has_begun or members.p[0] == c",") and is_at(p, name):
-                if not is_space(p[name.size]):
-                    members.p, members.has_begun, members.name = p + name.size, True, span_between(p, p + name.size - 1)
-                    return expected
+    cdef Py_ssize_t next_by_name(self, Members* members) except -3:
+        """Do the work of `next_field` for a record that has spaces, or its fields in another order."""
         if not has_member(members):
             return NO_MORE_FIELDS
         return self.numbers.get(text_of(members.name), UNKNOWN_FIELD)
@@ -101,7 +94,7 @@ cdef class Kind:
             found[number].start = NULL
         enter(&members, trimmed(record), c"{")
         number = UNKNOWN_FIELD
-        while wanted_count and (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+        while wanted_count and (number := next_field(self, &members, number + 1)) != NO_MORE_FIELDS:
             start = members.p
             pass_member(&members)
             if number >= 0 and is_wanted[number] and found[number].start == NULL:
@@ -133,7 +126,7 @@ cdef class Kind:
         cdef Span found
         cdef Py_ssize_t last = -1
         enter(&members, record, c"{")
-        while (last := self.next_field(&members, last + 1)) != NO_MORE_FIELDS:
+        while (last := next_field(self, &members, last + 1)) != NO_MORE_FIELDS:
             found = take_member(&members)
             if last == number:
                 return found
@@ -197,9 +190,9 @@ cdef class Kind:
     cdef const char* checked(self, const char* p, const char* end) except NULL:
         """Check the value at `p`, and return its end."""
         cdef Members members
-        cdef const char* after
-        cdef int64_t number
-        cdef Time time
+        cdef const char* after = usual_end(self, p, end)
+        if after != NULL:
+            return after
         if p == end:
             raise Misfit("is not JSON")
         if self.sort == STRING and self.members is None and p[0] == c'"':
@@ -215,26 +208,27 @@ cdef class Kind:
         after = skip_value(p, end)
         if after == NULL:
             raise Misfit("is not JSON")
-        cdef Span span = span_between(p, after)
-        if self.sort == INTEGER and self.members is None and parse_integer(span, &number):
-            return after
-        if not (self.sort == TIME and parse_time(span, &time)):
-            self.value(span)
+        self.value(span_between(p, after))
         return after
 
     cdef const char* checked_record(self, const char* p, const char* end) except NULL:
         cdef Members members
         cdef uint64_t[SEEN_WORDS] seen
-        cdef Py_ssize_t number = -1, required = 0
-        memset(seen, 0, sizeof(seen))
+        cdef Py_ssize_t at, number = -1, required = 0
+        cdef const char* after
+        for at in range((len(self.fields) + 63) >> 6):
+            seen[at] = 0
         open_members(&members, p, end, c"{")
-        while (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+        while (number := next_field(self, &members, number + 1)) != NO_MORE_FIELDS:
             if number < 0:
                 raise Misfit("is not declared", text_of(members.name))
             if seen[number >> 6] >> (number & 63) & 1:
                 raise Misfit("is there twice", self.type.fields[number].name)
             seen[number >> 6] |= 1ULL << (number & 63)
             required += self.defaults[number] is None
+            if (after := usual_end(<Kind>self.fields[number], members.p, end)) != NULL:
+                members.p = after
+                continue
             try:
                 members.p = (<Kind>self.fields[number]).checked(members.p, end)
             except Misfit as error:
@@ -268,7 +262,7 @@ cdef class Kind:
             while members.p != NULL and has_member(&members):
                 members.p = self.items.known_to(members.p, end)
         else:
-            while members.p != NULL and (number := self.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+            while members.p != NULL and (number := next_field(self, &members, number + 1)) != NO_MORE_FIELDS:
                 if number == UNKNOWN_FIELD:
                     return NULL
                 if (<Kind>self.fields[number]).has_records:
@@ -367,7 +361,7 @@ cdef bint can_hold(Kind kind, const char* p, const char* end) except -1:
     cdef Span span
     cdef Py_ssize_t number = -1
     open_members(&members, p, end, c"{")
-    while (number := kind.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+    while (number := next_field(kind, &members, number + 1)) != NO_MORE_FIELDS:
         span = take_member(&members)
         if kind.sort == RECORD:
             inner = None if number == UNKNOWN_FIELD else kind.fields[number]
@@ -388,7 +382,7 @@ cdef Py_ssize_t count_known(Kind record, const char* p, const char* end) except 
     cdef int64_t tag = 0
     cdef Py_ssize_t number = -1, known = 0, required = 0
     open_members(&members, p, end, c"{")
-    while (number := record.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+    while (number := next_field(record, &members, number + 1)) != NO_MORE_FIELDS:
         span = take_member(&members)
         if number == UNKNOWN_FIELD:
             continue
@@ -402,17 +396,18 @@ cdef Py_ssize_t count_known(Kind record, const char* p, const char* end) except 
 
 
 @cython.final
-cdef class NotingDecoder:
+cdef class NotingDecoder(Decoder):
     """Decodes the records of a class, and notes in its `kind` when one has a field that the class lacks."""
 
     cdef Kind kind
     cdef object inner
+    cdef Decoder inner_decoder
 
     def __cinit__(self, Kind kind not None, decode):
-        self.kind, self.inner = kind, decode
+        self.kind, self.inner, self.inner_decoder = kind, decode, decoder_behind(decode)
 
-    def decode(self, data):
-        record = self.inner(data)
+    cdef object decoded(self, data):
+        record = decoded_by(self.inner_decoder, self.inner, data)
         if not self.kind.is_behind and type(data) is bytes and self.kind.has_unknown(data):
             self.kind.is_behind = True
         return record
@@ -446,6 +441,27 @@ def split_array(bytes data not None):
 
 
 # -- objects and arrays -----------------------------------------------------------------------------------------------
+cdef inline Py_ssize_t next_field(Kind record, Members* members, Py_ssize_t expected) except -3:
+    """Move to the next value of a record, and return the number of its field, or UNKNOWN_FIELD, or NO_MORE_FIELDS.
+
+    Most records have their fields in the order of the class, and no spaces, so the name that is `expected` is tried first."""
+    cdef const char* p = members.p
+    cdef PyObject* name
+    cdef Py_ssize_t size
+    if expected < PyTuple_GET_SIZE(record.names):
+        name = PyTuple_GET_ITEM(record.names, expected)
+        size = PyBytes_GET_SIZE(<object>name)
+        if size + 1 < members.end - p and (not members.has_begun or p[0] == c","):
+            p += members.has_begun
+            if is_at(p, Span(PyBytes_AS_STRING(<object>name), size)) and <unsigned char>p[size] > c" ":
+                members.p, members.has_begun = p + size, True
+                return expected
+    elif p < members.end and p[0] == c"}":
+        members.p = p + 1
+        return NO_MORE_FIELDS
+    return record.next_by_name(members)
+
+
 cdef Span trimmed(Span span) noexcept:
     cdef const char* end = span.start + span.size
     cdef const char* start = skip_space(span.start, end)
@@ -510,7 +526,7 @@ cdef object collection_of(Kind kind, Span span):
             name = text_of(members.name)
             found[name] = kind.items.value(take_member(&members))
         return found
-    while (number := kind.next_field(&members, number + 1)) != NO_MORE_FIELDS:
+    while (number := next_field(kind, &members, number + 1)) != NO_MORE_FIELDS:
         span = take_member(&members)
         if number >= 0:
             found[number] = (<Kind>kind.fields[number]).value(span)
@@ -557,6 +573,26 @@ cdef str text_of(Span span):
     if end != len(quoted):
         raise Misfit("is not JSON")
     return text
+
+
+cdef inline const char* usual_end(Kind kind, const char* p, const char* end) noexcept:
+    """Return the end of the value at `p` if it is a scalar of this kind in its usual spelling, and otherwise NULL."""
+    cdef const char* after
+    cdef int64_t number
+    cdef double real
+    cdef Time time
+    if p == end or kind.members is not None or kind.sort not in (STRING, INTEGER, NUMBER, TIME):
+        return NULL
+    if kind.sort == STRING:
+        after = skip_printable(p + 1, end) if p[0] == c'"' else end
+        return after + 1 if after < end and after[0] == c'"' else NULL
+    if (after := skip_value(p, end)) == NULL:
+        return NULL
+    if kind.sort == INTEGER:
+        return after if parse_integer(span_between(p, after), &number) else NULL
+    if kind.sort == NUMBER:
+        return after if parse_short_number(span_between(p, after), &real) else NULL
+    return after if parse_time(span_between(p, after), &time) else NULL
 
 
 cdef const char* checked_string(const char* start, const char* end) except NULL:

@@ -1,12 +1,18 @@
 """Converts the usual spellings of JSON numbers, and the eight bytes of an `int` view. kinds.pyx converts all other numbers."""
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.math cimport ldexp
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from nokv._ext.typed.tokens cimport Span
 
+cdef extern from *:
+    ctypedef unsigned long long uint128_t "unsigned __int128"
+    int leading_zeros "__builtin_clzll"(uint64_t word) noexcept nogil
+
 cdef enum:
-    SHORT_DIGITS_MAX = 18               # an integer of this length fits into 64 bits
+    LONG_DIGITS_MAX = 19                # a number of this length fits into 64 bits without a sign
+    SHORT_DIGITS_MAX = 18               # and an integer of this length with one
     EXACT_DIGITS_MAX = 15               # and one of this length into a double
 
 cdef inline bytes int_bytes(int64_t number):
@@ -41,15 +47,26 @@ cdef inline bint parse_integer(Span span, int64_t* number) noexcept nogil:
     number[0] = -total if is_negative else total
     return True
 
-cdef inline bint parse_short_number(Span span, double* number) noexcept nogil:
-    """Parse a number with few digits and no exponent. Return False for anything else.
+cdef inline double rounded_quotient(uint64_t dividend, uint64_t divisor) noexcept nogil:
+    """Return the double that is nearest to the quotient of two positive integers.
 
-    Its digits and the power of ten are both exact, so their quotient is rounded correctly (Clinger's fast path)."""
+    The quotient is computed to at least 63 bits, of which the last is set if there is a remainder. The conversion to 53 bits
+    therefore rounds as it would with all bits."""
+    cdef int shift = leading_zeros(dividend), divisor_shift = leading_zeros(divisor)
+    cdef uint128_t wide = <uint128_t>(dividend << shift) << 63
+    divisor <<= divisor_shift
+    cdef uint64_t quotient = <uint64_t>(wide // divisor)
+    return ldexp(<double>(quotient | (<uint128_t>quotient * divisor != wide)), divisor_shift - shift - 63)
+
+cdef inline bint parse_short_number(Span span, double* number) noexcept nogil:
+    """Parse a number that has no exponent, and about as many digits as a double needs. Return False for anything else.
+
+    If there are few, they and the power of ten are both exact, so their quotient is rounded correctly (Clinger's fast path)."""
     cdef bint is_negative = span.size > 0 and span.start[0] == c"-"
     cdef const char* digits = span.start + is_negative
     cdef Py_ssize_t at, count = span.size - is_negative, point = 0
-    cdef int64_t total = 0, scale = 1
-    if not 0 < count <= EXACT_DIGITS_MAX or (digits[0] == c"0" and count > 1 and digits[1] != c"."):
+    cdef uint64_t total = 0, scale = 1
+    if not 0 < count <= LONG_DIGITS_MAX + 1 or (digits[0] == c"0" and count > 1 and digits[1] != c"."):
         return False
     for at in range(count):
         if c"0" <= digits[at] <= c"9":
@@ -59,7 +76,10 @@ cdef inline bint parse_short_number(Span span, double* number) noexcept nogil:
             point = at
         else:
             return False
-    number[0] = <double>total / <double>scale
+    if count <= EXACT_DIGITS_MAX or total == 0:
+        number[0] = <double><int64_t>total / <double><int64_t>scale
+    else:
+        number[0] = rounded_quotient(total, scale)
     if is_negative and (total or point):    # -0 is the integer 0
         number[0] = -number[0]
-    return True
+    return point != 0 or count <= EXACT_DIGITS_MAX

@@ -43,6 +43,7 @@ cdef inline void begin_writer(Writer* writer) noexcept:
 cdef void end_writer(Writer* writer) noexcept
 cdef int write_raw(Writer* writer, const uint8_t* data, Py_ssize_t size) except -1
 cdef int write_text(Writer* writer, const uint8_t* data, Py_ssize_t size) except -1
+cdef int write_integer(Writer* writer, int64_t number) except -1
 cdef object read_part(Reader* reader)
 # Move past one part without decoding it. Return False, at an unknown position, if there is no whole part.
 cdef bint skip_part(Reader* reader) noexcept

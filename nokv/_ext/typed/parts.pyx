@@ -21,6 +21,8 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memchr, memcpy
 
+from nokv._ext.typed.tokens cimport bytes_below, word_at
+
 import datetime as dates
 from operator import index
 
@@ -294,6 +296,12 @@ cdef int write_text(Writer* writer, const uint8_t* data, Py_ssize_t size) except
     return write_escaped(writer, data, size)
 
 
+cdef int write_integer(Writer* writer, int64_t number) except -1:
+    """Append a whole part for an integer."""
+    write_byte(writer, INT)
+    return write_int64(writer, number)
+
+
 cdef int require(object item, object kind) except -1:
     if not isinstance(item, kind):
         raise TypeError(f"expected {kind.__name__}, not {type(item).__name__}")
@@ -340,7 +348,10 @@ cdef int write_escaped(Writer* writer, const uint8_t* data, Py_ssize_t size) exc
     """Append `data` with a zero byte at its end, and none before. The escapes for 0 and 1 keep the order."""
     cdef uint8_t* out = reserve(writer, 2 * size + 1)
     cdef Py_ssize_t at, written = 0
-    for at in range(size):
+    while size - written >= 8 and not bytes_below(word_at(<const char*>data + written), 2):
+        memcpy(out + written, data + written, 8)
+        written += 8
+    for at in range(written, size):
         if data[at] <= 1:
             out[written] = 1
             out[written + 1] = data[at] + 1

@@ -3,6 +3,9 @@ from typing import Any, final
 
 REFUSALS: tuple[type[Exception], ...]
 
+class Decoder:
+    def decode(self, data: bytes) -> Any: ...
+
 @final
 class Range:
     start: bytes | None

@@ -36,6 +36,17 @@ cdef inline bint is_doubtful(Doubt doubt, object data) noexcept:
     return memchr(start, 0, PyBytes_GET_SIZE(data)) != NULL
 
 
+cdef class Decoder:
+    """The base class of the compiled decoders of values."""
+
+    cdef object decoded(self, data):
+        raise NotImplementedError
+
+    def decode(self, data):
+        """Return the value that these bytes stand for."""
+        return self.decoded(data)
+
+
 @cython.final
 @cython.freelist(8)
 cdef class Range:
@@ -59,6 +70,7 @@ cdef class RowCodec:
     family (nokv/api/encodings.py)."""
 
     cdef object encode_key, decode_key, encode_bound, encode_value, decode_value, refusals, copy, guard
+    cdef Decoder value_decoder
     cdef Doubt key_doubt, value_doubt
     cdef readonly bint must_note        # the guard has not been told of a write yet
 
@@ -67,7 +79,7 @@ cdef class RowCodec:
             self.guard, self.must_note = guard, True
             self.key_doubt, self.value_doubt = DOUBTS.get(key.encoding, NO_DOUBT), DOUBTS.get(value.encoding, NO_DOUBT)
         self.encode_key, self.decode_key, self.encode_bound = key.encode, key.decode, key.encode_bound or key.encode
-        self.encode_value, self.decode_value = value.encode, value.decode
+        self.encode_value, self.decode_value, self.value_decoder = value.encode, value.decode, decoder_behind(value.decode)
         self.refusals, self.copy = refusals, copy
 
     cdef inline object encoded(self, object encode, object item, str what):
@@ -136,7 +148,7 @@ cdef class RowCodec:
         try:
             if self.value_doubt and is_doubtful(self.value_doubt, data) and self.guard.allows("value", data):
                 self.value_doubt = NO_DOUBT
-            return self.decode_value(data)
+            return decoded_by(self.value_decoder, self.decode_value, data)
         except (TypeError, ValueError) as error:
             raise self.refusals.undecodable_value(key, data, error) from error
 

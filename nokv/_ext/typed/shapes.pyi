@@ -1,6 +1,8 @@
 from collections.abc import Callable, Iterable
 from typing import Any, final
 
+from nokv._ext.typed.rows import Decoder
+
 @final
 class Shape:
     @property
@@ -23,7 +25,7 @@ class Shape:
     def fits(self, value: object) -> bool: ...
 
 @final
-class JsonCodec:
+class JsonCodec(Decoder):
     def __init__(
         self,
         shape: Shape | None,
@@ -36,4 +38,3 @@ class JsonCodec:
         times: tuple[tuple[Callable[[Any], object], Callable[[bytes, Any], None]], ...],
     ) -> None: ...
     def encode(self, value: Any) -> bytes: ...
-    def decode(self, data: bytes) -> Any: ...

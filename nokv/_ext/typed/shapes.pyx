@@ -14,6 +14,7 @@ from cpython.unicode cimport PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_KIN
 from libc.math cimport isfinite
 
 from nokv._ext.typed.numbers cimport parse_short_number
+from nokv._ext.typed.rows cimport Decoder
 from nokv._ext.typed.tokens cimport Span
 
 from datetime import UTC, timedelta, timezone
@@ -94,7 +95,8 @@ cdef inline bint is_unicode(str text) noexcept:
     return True
 
 
-cdef class JsonCodec:
+@cython.final
+cdef class JsonCodec(Decoder):
     """Calls a JSON library directly wherever that is enough, and otherwise the functions of nokv/api/records.py.
 
     `dump` and `load` are the library's functions. `checked_dump` reads its result back, and gets the values that do not
@@ -119,7 +121,7 @@ cdef class JsonCodec:
             return self.dump(value)
         return self.checked_dump(value)
 
-    def decode(self, data):
+    cdef object decoded(self, data):
         cdef double number = 0
         if self.is_float and type(data) is bytes and parse_short_number(Span(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)), &number):
             return number

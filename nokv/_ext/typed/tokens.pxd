@@ -5,7 +5,7 @@ data ends too early. They check only as much of the grammar as they need to stay
 """
 
 from libc.stdint cimport uint64_t
-from libc.string cimport memcpy
+from libc.string cimport memchr, memcpy
 
 cdef extern from *:
     """
@@ -50,20 +50,8 @@ cdef inline uint64_t bytes_below(uint64_t word, unsigned char limit) noexcept no
 cdef inline uint64_t quotes_or_backslashes(uint64_t word) noexcept nogil:
     return bytes_below(word ^ 0x2222222222222222ULL, 1) | bytes_below(word ^ 0x5C5C5C5C5C5C5C5CULL, 1)
 
-cdef inline const char* skip_unescaped(const char* p, const char* end) noexcept nogil:
-    """Pass the bytes of a string up to the next quote or backslash, or up to `end`."""
-    cdef uint64_t found
-    while end - p >= 8:
-        found = quotes_or_backslashes(word_at(p))
-        if found:
-            return p + (lowest_bit(found) >> 3)
-        p += 8
-    while p < end and p[0] != c'"' and p[0] != c"\\":
-        p += 1
-    return p
-
 cdef inline const char* skip_printable(const char* p, const char* end) noexcept nogil:
-    """Like `skip_unescaped`, but stop at control characters and at anything but ASCII too."""
+    """Pass the bytes of a string up to the next quote, backslash, control character or byte that is not ASCII, or up to `end`."""
     cdef uint64_t word, found
     while end - p >= 8:
         word = word_at(p)
@@ -75,16 +63,28 @@ cdef inline const char* skip_printable(const char* p, const char* end) noexcept 
         p += 1
     return p
 
+cdef inline const char* next_quote(const char* p, const char* end) noexcept nogil:
+    """Return the position of the next quote, or NULL. Most strings end before a call of `memchr` would pay."""
+    cdef uint64_t found
+    for _ in range(2):
+        if end - p < 8:
+            break
+        found = bytes_below(word_at(p) ^ 0x2222222222222222ULL, 1)
+        if found:
+            return p + (lowest_bit(found) >> 3)
+        p += 8
+    return <const char*>memchr(p, c'"', end - p)
+
 cdef inline const char* skip_string(const char* p, const char* end) noexcept nogil:
-    """Pass a string, whose opening quote is at `p`."""
-    p += 1
-    while True:
-        p = skip_unescaped(p, end)
-        if p < end and p[0] == c'"':
+    """Pass a string, whose opening quote is at `p`. It ends at the first quote that follows an even number of backslashes."""
+    cdef const char* before
+    while (p := next_quote(p + 1, end)) != NULL:
+        before = p - 1
+        while before[0] == c"\\":       # The previous quote stops this.
+            before -= 1
+        if (p - before) & 1:
             return p + 1
-        if end - p < 2:
-            return NULL
-        p += 2
+    return NULL
 
 cdef inline const char* skip_value(const char* p, const char* end) noexcept nogil:
     """Pass one value, which has at least one byte."""

@@ -3,6 +3,7 @@ records."""
 
 import enum
 import json
+import math
 import os
 import random
 import statistics
@@ -108,6 +109,19 @@ def test_the_reader_agrees_with_json_loads():
         found = reads.decoder([NAMES[at] for at in wanted], keys=False)((encode_int(1), data))
         expected = tuple(expected_fields(data)[at] for at in wanted)
         assert repr(found) == repr(expected), f"NOKV_TEST_SEED={seed}: {data!r}"
+
+
+@pytest.mark.counted
+def test_a_long_fraction_is_rounded_as_python_rounds_it():
+    """Half of the numbers are next to the middle between two doubles, where a second rounding would show."""
+    read = FieldReads(Schema(key_layout(int), value_layout(Outer))).decoder("real", keys=False)
+    rng = random.Random(FIRST_SEED)
+    for _ in range(count(5000, 100_000, 5_000_000)):
+        number = rng.random() * 10 ** rng.randint(-3, 18)
+        exact = Decimal(number) + Decimal(math.ulp(number)) / 2 * rng.randrange(2)
+        text = rng.choice(["", "-"]) + f"{exact:.25f}"[: rng.randint(14, 22)].rstrip(".")
+        data = b'{"real":%b}' % text.encode()
+        assert read((encode_int(1), data)) == float(text), f"NOKV_TEST_SEED={FIRST_SEED}: {text}"
 
 
 class Level(enum.IntEnum):
