@@ -33,8 +33,8 @@ from nokv.env.pacing import paced
 from nokv.env.ports import Buffer
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.api.zones import ZoneCheck
 
 __all__ = ["AsyncFamily", "AsyncSnapshot", "AsyncSnapshotFamily", "Pairs", "Reads", "Writes", "on_thread"]

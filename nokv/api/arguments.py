@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from operator import index
 from typing import Any
 
+from nokv._ext.typed.scans import narrowed
+from nokv._ext.typed.scans import successor as successor
 from nokv.api.numeric import python_scalar
 from nokv.api.types import Buffer, BytesLike, Isolation, Range
 from nokv.errors import BytesRequired, Conflict, NotFound, UsageError
@@ -83,12 +85,6 @@ def copied_pairs(pairs: Any) -> Any:
     return itertools.chain(pairs) if is_iterable else pairs  # `chain` does not call `iter` before its first item.
 
 
-def successor(prefix: bytes) -> bytes | None:
-    """Return the smallest key that is greater than every key with this prefix, or None if there is none."""
-    head = prefix.rstrip(b"\xff")
-    return head[:-1] + (head[-1] + 1).to_bytes() if head else None
-
-
 def scan_range(
     start: Buffer | None,
     end: Buffer | None,
@@ -106,12 +102,7 @@ def scan_range(
     first, last = (b"", None) if start is None and end is None else _bounds(start, end)
     if last is not None and first > last:
         raise UsageError("the scan's start is after its end", hint="reverse=True keeps start <= end")
-    if prefix is not None:
-        prefix = prefix if type(prefix) is bytes else as_bytes(prefix, "prefix")
-        first, after = first if first > prefix else prefix, successor(prefix)
-        if after is not None and (last is None or after < last):
-            last = after
-    return first, last
+    return (first, last) if prefix is None else narrowed(first, last, as_bytes(prefix, "prefix"))
 
 
 def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse: object) -> Range:

@@ -55,8 +55,8 @@ from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.client.watch import ClusterWatcher
 
 

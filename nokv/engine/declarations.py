@@ -12,7 +12,8 @@ from typing import Any
 from nokv._ext.base.batch import StaleBatch, WriteBatch
 from nokv._ext.db import keeping
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
-from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange, Keeper
+from nokv._ext.typed.entries import IndexPlan, Keeper
+from nokv._ext.typed.queries import IndexQuery, IndexRange
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.hidden import DECLARATIONS, OWN_ROWS, RECORDS_FAMILY, declaration_key
 from nokv.api.schema.keepers import check_version, keeper_to_read, load_keepers, other_version, plan_to_read
@@ -113,10 +114,11 @@ def check_snapshot(snapshot: Snapshot, family: Family) -> None:
         raise keeper.refusal()
 
 
-def scan_newest(db: Any, family: Any, query: IndexQuery) -> Any:
-    """Begin the scan of an index in the present state."""
-    if not db._access.read_only:
-        return keeping.scan_index(db, family, query)
+scan_index = keeping.scan_index
+
+
+def scan_followed(db: Any, family: Any, query: IndexQuery) -> Any:
+    """Begin the scan of an index in the present state of a read-only database, which has no keepers."""
     snapshot = db.snapshot()  # The scan keeps it until it is garbage.
     family._check()
     return scan_snapshot(snapshot, snapshot.family(family.name), query)

@@ -34,8 +34,8 @@ from nokv.engine.mapping_views import Items, Keys, Values
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.api.encodings import Notes
     from nokv.api.protocols import Watcher
     from nokv.engine.encodings import Notebook
@@ -321,7 +321,8 @@ class Family(compiled.Family, DirectoryMapping):
         self._check()
 
     def _scan_index(self, query: IndexQuery) -> Any:
-        return _declarations().scan_newest(self._db, self, query)
+        db, declarations = self._db, _declarations()
+        return (declarations.scan_followed if db._access.read_only else declarations.scan_index)(db, self, query)
 
     __hash__ = object.__hash__
 

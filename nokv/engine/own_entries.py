@@ -8,7 +8,8 @@ are kept in order, and each scan adds only those of the writes since the last on
 from typing import Any
 
 from nokv._ext.base.pending import PendingWrites
-from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange
+from nokv._ext.typed.entries import IndexPlan
+from nokv._ext.typed.queries import IndexQuery, IndexRange
 from nokv.api.types import Completer
 
 PAGE_ROWS_FIRST = 64

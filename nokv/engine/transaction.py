@@ -29,7 +29,7 @@ from nokv.engine.validation import Loss
 from nokv.env.ports import Buffer
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
+    from nokv._ext.typed.queries import IndexQuery
 
 
 class Transaction(TransactionCore, TransactionMethods):
@@ -107,8 +107,7 @@ class Transaction(TransactionCore, TransactionMethods):
         expires_at_ms = None if ttl_ms is None else expiry_after(self._db._now_ms(), ttl_ms)
         checked = checked_pairs(pairs)
         pending = self._use(family)  # last, because the iterator of the pairs may have ended the transaction
-        for key, value in checked:
-            pending.write(key, value, expires_at_ms)
+        pending.write_many(checked, expires_at_ms)
 
     typed = blocking_typed
 

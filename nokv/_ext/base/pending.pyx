@@ -61,6 +61,11 @@ cdef class PendingWrites:
         elif self.expiries:
             self.expiries.pop(key, None)
 
+    def write_many(self, list pairs not None, expiry=None):
+        """Like `write`, for each (key, value)."""
+        for key, value in pairs:
+            self.write(key, value, expiry)
+
     cpdef written_by(self, known):
         """Note that a view writes with this class, so that the commit keeps the stored fields which the class lacks."""
         if self.classes is None:

@@ -5,7 +5,8 @@ from nokv._ext.base.batch import FamilyRef, WriteBatch
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.handles import Snapshot
 from nokv._ext.db.transaction import TransactionCore
-from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange
+from nokv._ext.typed.entries import IndexPlan
+from nokv._ext.typed.queries import IndexQuery, IndexRange
 
 def batch_of(txn: TransactionCore) -> WriteBatch: ...
 def stored_values(txn: TransactionCore, family: FamilyRef, keys: list[bytes]) -> list[bytes | None]: ...

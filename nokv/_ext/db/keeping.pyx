@@ -23,7 +23,8 @@ from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.db.transaction cimport NOT_READ, TransactionCore, UsedFamily, add_write, add_writes, stored_key
 from nokv._ext.read.scan cimport new_scan, trim_keys
 from nokv._ext.read.view cimport Store
-from nokv._ext.typed.entries cimport ENTRIES, Changes, IndexPlan, IndexQuery, IndexRange, Keeper
+from nokv._ext.typed.entries cimport Changes, IndexPlan, Keeper
+from nokv._ext.typed.queries cimport ENTRIES, IndexQuery, IndexRange
 
 from itertools import islice
 
@@ -341,7 +342,9 @@ cdef IndexScan new_index_scan(IndexRange wanted, Store store, Snapshot snapshot,
     cdef bint reverse = wanted.query.reverse, values = wanted.plan.is_unique
     if snapshot is None and wanted.needs_records:
         snapshot, scan.owns_snapshot = Snapshot.__new__(Snapshot, store), True
-    if snapshot is None:
+    if snapshot is not None and wanted.is_one_claim:
+        scan.source = claim_scan(snapshot, hidden, wanted.low)
+    elif snapshot is None:
         scan.source = new_scan(store, hidden, NEWEST_SEQUENCE, store.view_time(), wanted.low, wanted.high, None, reverse, wanted.limit,
                                True, values)
     else:
@@ -351,6 +354,30 @@ cdef IndexScan new_index_scan(IndexRange wanted, Store store, Snapshot snapshot,
         trim_keys(scan.source, len(wanted.plan.prefix))     # Its rows are then the entries.
     scan.wanted, scan.snapshot, scan.family = wanted, snapshot, family
     return scan
+
+
+cdef inline ClaimScan claim_scan(Snapshot snapshot, uint8_t hidden, bytes claim):
+    cdef ClaimScan scan = ClaimScan.__new__(ClaimScan)
+    scan.snapshot, scan.hidden, scan.claim = snapshot, hidden, claim
+    return scan
+
+
+@cython.final
+@cython.freelist(8)
+cdef class ClaimScan:
+    """Stands for the scan of a range that can have only one stored row. A get needs no seek in each table."""
+
+    cdef Snapshot snapshot
+    cdef uint8_t hidden
+    cdef bytes claim
+
+    def _next_chunk(self):
+        self.snapshot.check()
+        owner = self.snapshot.core.read(self.hidden, self.claim, self.snapshot.sequence, None, self.snapshot.now_ms)
+        return [] if owner is None else [(self.claim, owner)], True
+
+    def close(self):
+        """Do nothing, because the snapshot belongs to the caller."""
 
 
 @cython.final

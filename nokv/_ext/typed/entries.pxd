@@ -51,30 +51,3 @@ cdef class Changes:
     cdef int add(self, IndexPlan plan, bytes entry, bytes key, bint is_put, expiry) except -1
     cpdef list unique_entries(self)
     cpdef finish(self, owners)
-
-cdef enum Rows:
-    KEYS                                # the key of each record
-    ENTRIES
-    PAIRS                               # (key, record)
-    WHOLE_ROWS                          # (key, record, entry)
-
-@cython.final
-cdef class IndexQuery:
-    cdef readonly IndexPlan plan
-    cdef readonly bytes first, last
-    cdef readonly bint reverse
-    cdef readonly object limit
-    cdef Rows rows
-
-@cython.final
-cdef class IndexRange:
-    cdef readonly IndexPlan plan
-    cdef readonly IndexQuery query
-    cdef readonly bytes low, high
-    cdef readonly object limit
-    cdef readonly bint needs_records
-    cdef readonly Py_ssize_t left
-    cpdef list entries(self, list page)
-    cpdef list limited(self, list entries)
-    cpdef list keys(self, list entries)
-    cpdef list rows(self, list entries, list keys, list records)

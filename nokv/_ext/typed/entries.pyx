@@ -16,13 +16,15 @@ from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memchr, memcmp
 
 from nokv._ext.typed.fields cimport AS_JSON, AS_PARTS, Column, FieldReader
-from nokv._ext.typed.kinds cimport STRING, Kind, enter, has_member, span_of, take_member
+from nokv._ext.typed.kinds cimport INTEGER, STRING, Kind, enter, has_member, span_of, take_member
 from nokv._ext.typed.numbers cimport int_at, parse_integer
-from nokv._ext.typed.parts cimport NONE, Part, Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_raw, write_text
+from nokv._ext.typed.parts cimport (
+    NONE, Part, Reader, Writer, begin_writer, end_writer, read_part, skip_part, write_integer, write_raw, write_text,
+)
 from nokv._ext.typed.tokens cimport Members, Span, is_null, skip_printable
 
 from nokv._ext.typed import rows as row_codecs
-from nokv.errors import Corruption, Duplicate, UsageError
+from nokv.errors import Duplicate, UsageError
 
 cdef enum:
     INDEX_FIELDS_MAX = 16
@@ -30,7 +32,6 @@ cdef enum:
 
 FIELDS_IN_INDEX_MAX = INDEX_FIELDS_MAX
 cdef tuple MISFITS = (ValueError, TypeError, OverflowError)
-cdef dict ROWS = {"keys": KEYS, "entries": ENTRIES, "pairs": PAIRS, "whole": WHOLE_ROWS}
 cdef list NO_ENTRIES = []
 cdef object encode_int = row_codecs.encode_int, encode_text = row_codecs.encode_text
 
@@ -112,6 +113,7 @@ cdef class IndexPlan:
         cdef Part part = <Part>self.parts[at]
         cdef Kind kind = column.kind if column.item_kind is None else column.item_kind
         cdef const char* last = span.start + span.size - 1
+        cdef int64_t number = 0
         if column.form == AS_PARTS and part.to_stored is None:
             return write_raw(writer, <const uint8_t*>span.start, span.size)
         if column.form != AS_JSON:
@@ -119,6 +121,8 @@ cdef class IndexPlan:
         is_plain_text = kind.sort == STRING and part.to_stored is None and span.size > 2 and span.start[0] == c'"' and last[0] == c'"'
         if is_plain_text and skip_printable(span.start + 1, last) == last:
             return write_text(writer, <const uint8_t*>span.start + 1, span.size - 2)
+        if kind.sort == INTEGER and kind.members is None and part.to_stored is None and parse_integer(span, &number):
+            return write_integer(writer, number)
         item = column.json_at(kind, span)
         try:
             return part.write(writer, item)
@@ -274,6 +278,13 @@ cdef class Changes:
                 self.derive(<IndexPlan>plan, key, old, new, expiry, has_new_expiry)
         return new
 
+    def enter(self, list rows not None, list expiries not None):
+        """Make the entries of stored rows, which have none yet. The rows are not checked."""
+        for row, expiry in zip(rows, expiries, strict=True):
+            key, value = row
+            for plan in self.indexes:
+                self.derive(<IndexPlan>plan, <bytes?>key, None, <bytes?>value, expiry, True)
+
     cdef int derive(self, IndexPlan plan, bytes key, bytes old, bytes new, expiry, bint has_new_expiry) except -1:
         cdef Span[INDEX_FIELDS_MAX] old_spans, new_spans
         cdef Span key_span = span_of(key)
@@ -361,87 +372,3 @@ cdef object duplicate(Keeper keeper, IndexPlan plan, bytes entry, bytes owner, b
     shown = f"{values[0] if len(values) == 1 else values!r:.200}"
     records = f"the records {shown_key(keeper, owner)} and {shown_key(keeper, key)}"
     return Duplicate(f"{records} would both have {shown} in the unique index {plan.name!r} of {keeper.name!r}", index=plan.name)
-
-
-# -- reading an index -------------------------------------------------------------------------------------------------
-@cython.final
-cdef class IndexQuery:
-    """The entries first <= entry < last of an index. `last` is None if there is no upper bound. `plan` is the index as its reader
-    knows it, which may have been built again since, under another prefix.
-
-    `rows` says what each entry gives: "keys", "entries", "pairs" of a key and a record, or "whole" rows that have all three."""
-
-    def __cinit__(self, IndexPlan plan not None, bytes first not None, bytes last, bint reverse, limit, str rows):
-        self.plan, self.first, self.last, self.reverse, self.limit = plan, first, last, reverse, limit
-        self.rows = ROWS[rows]
-
-
-@cython.final
-cdef class IndexRange:
-    """Turns the stored rows of one query into its result, page by page.
-
-    The caller scans low <= key < high of the hidden family, up to `limit` rows, and with values only if the plan is unique. It
-    passes each page through `entries` and `limited`. If the query `needs_records`, it reads those of `keys` in the same snapshot.
-    `rows` then has the result. `left` is the number of rows that the query's limit still allows, or negative."""
-
-    def __cinit__(self, IndexPlan plan not None, IndexQuery query not None):
-        cdef bint has_none = False
-        cdef Py_ssize_t offset
-        self.plan, self.query, self.limit = plan, query, query.limit
-        self.needs_records = query.rows in (PAIRS, WHOLE_ROWS)
-        self.left = -1 if query.limit is None else min(query.limit, 1 << 62)
-        first = query.first
-        if plan.is_unique:
-            # A claim lacks the key of its entry, so the one at each bound is read, and then compared as a whole.
-            offset = plan.key_offset(span_of(first), 0, &has_none)
-            first = first if offset < 0 or has_none else first[:offset]
-            self.limit = query.limit and query.limit + 2
-        self.low = plan.prefix + first
-        self.high = plan.prefix + (b"\xff" if query.last is None else query.last)       # No part has this tag.
-
-    cpdef list entries(self, list page):
-        """Return the entries of stored rows."""
-        cdef Py_ssize_t size = len(self.plan.prefix)
-        if not self.plan.is_unique:
-            return [tail(stored, size) for stored in page]
-        entries = [tail(stored, size) + owner for stored, owner in page]
-        return [entry for entry in entries if entry >= self.query.first and (self.query.last is None or entry < self.query.last)]
-
-    cpdef list limited(self, list entries):
-        """Return as many of the entries as the limit allows, and count them."""
-        if self.left >= 0:
-            if len(entries) > self.left:
-                entries = entries[:self.left]
-            self.left -= len(entries)
-        return entries
-
-    cpdef list keys(self, list entries):
-        """Return the key of each entry."""
-        cdef bint has_none = False
-        cdef Py_ssize_t offset
-        cdef list keys = []
-        for entry in entries:
-            offset = self.plan.key_offset(span_of(<bytes?>entry), 0, &has_none)
-            if offset < 0:
-                raise Corruption(f"an entry of the index {self.plan.name!r} is malformed", hint="nokv index rebuild makes it again")
-            keys.append(tail(entry, offset))
-        return keys
-
-    cpdef list rows(self, list entries, list keys, list records):
-        """Return the result for these entries. `keys` and `records` are None unless the query needs records.
-
-        An entry without a record is left out. On a cluster, the two can expire a moment apart."""
-        cdef Py_ssize_t at
-        if not self.needs_records:
-            return self.keys(entries) if self.query.rows == KEYS else entries
-        if not len(entries) == len(keys) == len(records):
-            raise ValueError("each entry has a key and a record")
-        if self.query.rows == PAIRS:
-            return [(keys[at], records[at]) for at in range(len(keys)) if records[at] is not None]
-        return [(keys[at], records[at], entries[at]) for at in range(len(keys)) if records[at] is not None]
-
-
-cdef inline bytes tail(bytes data, Py_ssize_t start):
-    """Return `data[start:]`, without making a slice."""
-    start = min(start, len(data))
-    return PyBytes_FromStringAndSize(PyBytes_AS_STRING(data) + start, len(data) - start)

@@ -1,6 +1,9 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
+def successor(prefix: bytes) -> bytes | None: ...
+def narrowed(first: bytes, last: bytes | None, prefix: bytes) -> tuple[bytes, bytes | None]: ...
+
 class WrappedScan[T](Iterator[T]):
     def __init__(
         self, items: Iterator[Any], source: object = None, decode: Callable[[Any], T] | None = None

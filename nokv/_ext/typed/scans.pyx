@@ -1,4 +1,7 @@
-"""Gives any iterator of rows the interface of the compiled scan of a directory."""
+"""What the scans of all handles share: the range of a prefix, and the interface of a directory's compiled scan."""
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.string cimport memcpy
 
 from itertools import islice
 from types import GenericAlias
@@ -7,6 +10,38 @@ from nokv.errors import UsageError
 
 cdef enum:
     PAGE_ITEMS = 256
+    PAGE_BYTES = 1 << 20
+
+
+cpdef bytes successor(bytes prefix):
+    """Return the smallest key that is greater than every key with this prefix, or None if there is none."""
+    cdef const unsigned char* start = prefix
+    cdef Py_ssize_t size = len(prefix)
+    while size > 0 and start[size - 1] == 0xFF:
+        size -= 1
+    if size == 0:
+        return None
+    cdef bytes following = PyBytes_FromStringAndSize(NULL, size)
+    (<unsigned char*>memcpy(PyBytes_AS_STRING(following), start, size))[size - 1] += 1
+    return following
+
+
+def narrowed(bytes first not None, bytes last, bytes prefix not None):
+    """Return the part of the range first <= key < last that has this prefix. None as `last` means no upper bound."""
+    cdef bytes after = successor(prefix)
+    if after is not None and (last is None or after < last):
+        last = after
+    return first if first > prefix else prefix, last
+
+
+cdef inline Py_ssize_t size_of(row) except -1:
+    """Return the size of a stored key or value, or of a tuple of them."""
+    cdef Py_ssize_t size = 0
+    if type(row) is not tuple:
+        return len(<bytes>row) if type(row) is bytes else 0
+    for item in <tuple>row:
+        size += len(<bytes>item) if type(item) is bytes else 0
+    return size
 
 
 cdef class WrappedScan:
@@ -68,9 +103,16 @@ cdef class WrappedScan:
         return decoded
 
     def _next_chunk(self):
-        """Return the next items as a list, and whether the scan has ended."""
-        cdef list items = self.fetch(PAGE_ITEMS)
-        return items, len(items) < PAGE_ITEMS
+        """Return the next items of a scan that decodes nothing, and whether it has ended. Their size is bounded."""
+        cdef list items = []
+        cdef Py_ssize_t size = 0
+        while len(items) < PAGE_ITEMS and size < PAGE_BYTES:
+            item = self.take()
+            if item is self:
+                return items, True
+            items.append(item)
+            size += size_of(item)
+        return items, False
 
     def close(self):
         """Release what the scan holds. This also happens at its end, and when it is garbage."""

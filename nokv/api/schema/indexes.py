@@ -4,8 +4,8 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from nokv._ext.typed.entries import IndexQuery
 from nokv._ext.typed.parts import Parts
+from nokv._ext.typed.queries import IndexQuery, QueryMaker
 from nokv._ext.typed.rows import REFUSALS, RowCodec
 from nokv.api.arguments import range_after, scan_range
 from nokv.api.hidden import index_prefix
@@ -15,6 +15,7 @@ from nokv.api.schema.layouts import layout_codec, layout_parts
 from nokv.api.schema.model import Declaration, Schema, StoredIndex
 from nokv.api.schema.paths import Paths
 from nokv.api.schema.reading import FieldReads
+from nokv.api.types import Range
 from nokv.api.zones import ZoneCheck, ZoneRule
 from nokv.errors import UsageError
 
@@ -51,6 +52,7 @@ class IndexCodec:
         self._bound_count = len(parts) + (len(schema.key.type.fields) or 1)
         self._parts = Parts(parts if self._encode_key is not None else parts + layout_parts(schema.key))
         self._zones = ZoneRule(self._parts.find_times, self._leading)
+        self.query = QueryMaker(self, self.plan, self._parts, self._bound_count).query
 
     @functools.cached_property
     def reads(self) -> FieldReads:
@@ -59,32 +61,22 @@ class IndexCodec:
         except UsageError:  # The program's class lacks an indexed field.
             return FieldReads(self._stored, self._codec, self.definition)
 
-    def query(
-        self, start: Any, end: Any, prefix: Any, after: Any, reverse: bool, limit: int | None, rows: str
-    ) -> Asked:
-        """Encode these arguments of `scan`."""
-        low = None if start is None else self._bound(start)
-        high = None if end is None else self._bound(end)
-        head = None if prefix is None else self._bound(prefix)
-        passed = None if after is None else self._whole_bound(after)
-        first, last = (low, high) if passed is None else range_after(low, high, passed, reverse)
-        first, last = scan_range(first, last, head, limit)
-        if last is not None and first > last:
-            last = first
-        bounds = low, high, passed, head
-        query = IndexQuery(self.plan, first, last, reverse, limit, rows)
-        return query, bounds if self._parts.has_times(bounds) else None
-
     def zone_check(self, handle: Any, bounds: Bounds | None, options: Mapping[str, Any]) -> ZoneCheck | None:
         """Return the check that the bounds of a query must pass against the entries of `handle`, if there are any."""
         if bounds is None:
             return None
         return self._zones.begin(_Entries(handle, self), bounds[:3], bounds[3], options)
 
-    def _bound(self, bound: Any) -> bytes:
+    # -- for the QueryMaker -------------------------------------------------------------------------------------------
+    @staticmethod
+    def checked_range(start: bytes | None, end: bytes | None, after: bytes | None, reverse: bool, limit: Any) -> Range:
+        """Return the range of encoded arguments. Raise UsageError if it is reversed, or if the limit is negative."""
+        first, last = (start, end) if after is None else range_after(start, end, after, reverse)
+        return scan_range(first, last, None, limit)
+
+    def bound(self, bound: Any) -> bytes:
+        """Encode a bound or a prefix. Raise UsageError if it is none."""
         try:
-            if type(bound) is tuple and len(bound) < self._bound_count:
-                return self._parts.encode_leading(bound)
             return self._encoded(bound)
         except REFUSALS as error:
             try:
@@ -98,10 +90,11 @@ class IndexCodec:
             return self._parts.encode_leading(bound[:-1]) + self._encode_key(bound[-1])
         return self._parts.encode_leading(bound)
 
-    def _whole_bound(self, after: Any) -> bytes:
+    def whole_bound(self, after: Any) -> bytes:
+        """Encode the argument `after`."""
         if not isinstance(after, (tuple, list)) or len(after) != self._bound_count:
             raise UsageError(f"after={after!r:.100} does not name one entry of the index", hint=self._what_bounds_are())
-        return self._bound(after)
+        return self.bound(after)
 
     def _what_bounds_are(self) -> str:
         return f"a bound has the fields {', '.join(self.definition.fields)}, and then the parts of the key"

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
-from nokv._ext.typed.entries import IndexPlan, IndexQuery, IndexRange
+from nokv._ext.typed.entries import IndexPlan
 from nokv._ext.typed.fields import Summarizer
+from nokv._ext.typed.queries import IndexQuery, IndexRange
 from nokv.api.hidden import declaration_key
 from nokv.api.schema.keepers import keeper_to_read, plan_to_read
 from nokv.api.schema.reading import SummaryPlan

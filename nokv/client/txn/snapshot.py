@@ -23,8 +23,8 @@ from nokv.cluster.keyspace import Keyspace
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.fields import Summarizer
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.api.encodings import Notes
     from nokv.api.schema.reading import SummaryPlan
     from nokv.client.txn.tallies import Tally

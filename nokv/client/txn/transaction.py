@@ -52,8 +52,8 @@ from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.api.encodings import Notes
     from nokv.api.zones import ZoneCheck
     from nokv.client.txn.keeping import Kept, Written

@@ -13,7 +13,8 @@ import pytest
 import nokv
 import nokv.aio
 from nokv._ext.typed.fields import Column, FieldReader, Summarizer
-from tests.unit.records.issues import entered, resolved
+from nokv.api.questions import pages_of
+from tests.unit.records.issues import Status, declare_issues, entered, issue, resolved
 
 
 @dataclass
@@ -112,3 +113,19 @@ async def test_a_cancelled_summary_stops_at_the_end_of_its_page(tmp_path):
         await asyncio.wait([summary])
         may_go_on.set()
     assert summary.cancelled() and 0 < len(decoded) < 1000
+
+
+async def test_a_field_without_an_order_is_refused_with_a_hint(db):
+    issues = await declare_issues(db)
+    await resolved(issues.put_many({1: issue(1), 2: issue(2, status=Status.CLOSED)}))
+    with pytest.raises(nokv.UsageError, match="cannot be compared") as caught:
+        await resolved(issues.summary("status"))
+    assert "by=" in caught.value.hint
+    assert (await resolved(issues.summary(by="status")))[Status.CLOSED].count == 1
+
+
+def test_the_pages_of_a_transaction_have_a_bounded_size(tmp_path):
+    with nokv.open(tmp_path) as db:
+        db.put_many({b"%d" % number: bytes(400_000) for number in range(10)})
+        with db.transaction() as txn:
+            assert [len(page) for page in pages_of(txn.scan())] == [3, 3, 3, 1]
