@@ -8,12 +8,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, overload
 
 from nokv._ext.base.scopes import Outside, Scope
-from nokv._ext.db.inline import DEFERRED
+from nokv._ext.db.inline import DEFERRED, blocking_family
 from nokv._ext.typed.within import TransactionFamily
 from nokv.aio.beginning import awaiting_begun
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
-from nokv.aio.transaction_calls import TransactionCalls, blocking_family
+from nokv.aio.transaction_calls import TransactionCalls
 from nokv.api.arguments import copied
 from nokv.api.derived import DONE, MISSING, Change, Done
 from nokv.api.typed_method import async_transaction_typed
@@ -22,8 +22,8 @@ from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 
 if TYPE_CHECKING:
-    from nokv._ext.typed.entries import IndexQuery
     from nokv._ext.typed.kinds import Kind
+    from nokv._ext.typed.queries import IndexQuery
     from nokv.api.zones import ZoneCheck
 
 

@@ -3,62 +3,29 @@
 import asyncio
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
-from nokv._ext.base.batch import FamilyRef
 from nokv._ext.base.budget import WouldWait
-from nokv._ext.db.inline import DEFERRED
+from nokv._ext.db.inline import DEFERRED, InlineTransactionCalls
 from nokv._ext.typed.scans import WrappedScan
 from nokv.aio.threads import Host
 from nokv.api.types import FamilyLike
 
 SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
-SHORT_CALLS = 8  # a transaction with at most this many inline calls lets other tasks run only at its end
-_NO_LOCK = nullcontext()
 
 
-class TransactionCalls:
+class TransactionCalls(InlineTransactionCalls):
     """The calls of a transaction. Each takes the family that it uses first, and then a function and its arguments.
 
     A *change* reads a key and then writes it, as `pop` does. The plain writes, such as `put`, are made on the event
     loop. One that came between the two steps of a change on a thread would be lost, so it waits for that change."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self._mutex = threading.Lock()
-        self._changing = threading.RLock()  # A change on a thread takes this, and then the mutex.
-        self._changed_keys: dict[bytes | None, int] = {}  # the number of such changes by key; None stands for any key
-        self._unpaused_calls = 0
-
-    def put_off_pauses(self) -> None:
-        """Let no other task run after the next few inline calls. The transaction must be certain to end, which pauses.
-
-        Tasks that paused in the middle of their short transactions would conflict with each other."""
-        self._unpaused_calls = SHORT_CALLS
+    _host: Host
 
     def locked[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a function while no other call of the transaction runs."""
         with self._mutex:
             return function(*args, **kwargs)
-
-    def attempt(self, family: FamilyLike, try_call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Make one of the host's inline attempts, unless a thread has the transaction."""
-        if not _is_at_hand(family) or not self._mutex.acquire(blocking=False):
-            return DEFERRED
-        try:
-            found = try_call(*args, **kwargs)
-        finally:
-            self._mutex.release()
-        if self._unpaused_calls:
-            self._unpaused_calls -= 1
-            self._host.must_pause = False
-        return found
-
-    def end(self, try_call: Callable[[Any], Any], argument: Any) -> Any:
-        """Attempt the commit or the rollback."""
-        self._unpaused_calls = 0
-        return self.attempt(None, try_call, argument)
 
     async def change[T](
         self, family: FamilyLike, key: object, function: Callable[..., T], /, *args: Any, **kwargs: Any
@@ -87,17 +54,10 @@ class TransactionCalls:
             if not keys[key]:
                 del keys[key]
 
-    def writing(self, key: object) -> AbstractContextManager[object]:
-        """Return the lock to hold for a plain write of `key`. Unless that is bytes, the write may concern any key."""
-        keys = self._changed_keys
-        if keys and (type(key) is not bytes or key in keys or None in keys):
-            return self._changing
-        return _NO_LOCK
-
     def scan(self, family: FamilyLike, begin: Callable[[], WrappedScan[Any]]) -> TransactionScan:
         """Return the source of an `AsyncScan`. `begin` starts the scan of the blocking transaction."""
         with self._mutex:
-            return TransactionScan(self._mutex, begin(), begin() if _is_at_hand(family) else None)
+            return TransactionScan(self._mutex, begin(), begin() if self.is_at_hand(family) else None)
 
 
 class TransactionScan:
@@ -128,16 +88,3 @@ class TransactionScan:
 
     def close(self) -> None:
         self._scan.close()
-
-
-def blocking_family(family: Any) -> FamilyLike:
-    """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.
-
-    Names, ids and blocking handles are returned as they are."""
-    blocking: FamilyLike = getattr(family, "_family", family)
-    return blocking
-
-
-def _is_at_hand(family: FamilyLike) -> bool:
-    """Return False for a family's name or id, because looking that up may take a lock."""
-    return family is None or isinstance(family, FamilyRef)

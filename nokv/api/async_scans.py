@@ -33,6 +33,10 @@ class PagedScan[T]:
         """Return some of the next items, or none, without waiting."""
         return []
 
+    def _take_whole(self) -> list[T] | None:
+        """Return all items that are left, or else None and take none, without waiting."""
+        return None
+
     def _has_ended(self) -> bool:
         """Return True if it is known that no item is left."""
         return False
@@ -51,7 +55,8 @@ class PagedScan[T]:
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         """Return a list of all items that have not been taken yet. If this is cancelled, the scan keeps them."""
-        return self.fetch(sys.maxsize).__await__()
+        items = self._take_whole()
+        return (yield from self.fetch(sys.maxsize).__await__()) if items is None else items
 
 
 class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
@@ -102,7 +107,15 @@ class DecodedScan[T](PagedScan[T], AsyncIterator[T]):
         return items
 
     def __await__(self) -> Generator[Any, None, list[T]]:
-        return self._rest().__await__()
+        # Most scans are short, and need none of the coroutines below.
+        is_fresh = self._check is None and not self._fetched and not self._decoded
+        if is_fresh and (items := self._scan._take_whole()) is not None:
+            self._fetched = items
+            try:
+                return self._take(len(items))
+            except NotesNeeded:
+                pass  # The items are still there.
+        return (yield from self._rest().__await__())
 
     async def _rest(self) -> list[T]:
         """Decode all items, one page at a time, so that other tasks run in between."""

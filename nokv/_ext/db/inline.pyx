@@ -15,10 +15,12 @@ from cpython.bytes cimport PyBytes_GET_SIZE
 from cpython.object cimport PyObject_Call
 from libc.stdint cimport int64_t
 
-from nokv._ext.base.batch cimport WriteBatch
+from nokv._ext.base.batch cimport FamilyRef, WriteBatch
 from nokv._ext.base.budget cimport ENTRY_COST, set_budget
 from nokv._ext.db.apply cimport WritableStore
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
+
+from threading import Lock, RLock
 
 from nokv._ext.base.budget import WouldWait
 from nokv._ext.sst.residency import NotInMemory
@@ -37,6 +39,7 @@ cdef enum:
 
 cdef object deferred = object()
 DEFERRED = deferred
+SHORT_CALLS = 8                     # a transaction with at most this many inline calls lets other tasks run only at its end
 
 
 cdef class InlineCalls:
@@ -139,6 +142,77 @@ cdef class InlineCalls:
         return attempt_write(self, transaction._commit_inline, (), None, transaction._sync)
 
 
+cdef class NoLock:
+    """A context that does nothing. That of `contextlib` costs as much as a put."""
+
+    def __enter__(self):
+        pass
+
+    def __exit__(self, kind, error, trace):
+        pass
+
+
+cdef NoLock NO_LOCK = NoLock()
+
+
+def blocking_family(family):
+    """Return the blocking handle of an asyncio family, by the attribute that a `WriteBatch` looks for too.
+
+    Names, ids and blocking handles are returned as they are."""
+    return getattr(family, "_family", family)
+
+
+cdef class InlineTransactionCalls:
+    """The calls of one transaction that the event loop makes. The subclass (nokv/aio/transaction_calls.py) explains their order."""
+
+    cdef readonly InlineCalls _host
+    cdef readonly object _mutex         # is held during each call
+    cdef readonly object _changing      # a change on a thread takes this, and then the mutex
+    cdef readonly dict _changed_keys    # the number of such changes by key; None stands for any key
+    cdef int unpaused_calls
+
+    def __cinit__(self, InlineCalls host not None):
+        self._host, self._mutex, self._changing, self._changed_keys = host, Lock(), RLock(), {}
+
+    def put_off_pauses(self):
+        """Let no other task run after the next few inline calls. The transaction must be certain to end, which pauses.
+
+        Tasks that paused in the middle of their short transactions would conflict with each other."""
+        self.unpaused_calls = SHORT_CALLS
+
+    def is_at_hand(self, family):
+        """Return False for a family's name or id, because looking that up may take a lock."""
+        return is_at_hand(family)
+
+    def attempt(self, family, try_call, /, *arguments, **options):
+        """Make one of the host's inline attempts, unless a thread has the transaction."""
+        if not is_at_hand(family) or not self._mutex.acquire(False):
+            return deferred
+        try:
+            found = PyObject_Call(try_call, arguments, options)
+        finally:
+            self._mutex.release()
+        if self.unpaused_calls:
+            self.unpaused_calls -= 1
+            self._host.must_pause = False
+        return found
+
+    def end(self, try_call, argument):
+        """Attempt the commit or the rollback."""
+        self.unpaused_calls = 0
+        return self.attempt(None, try_call, argument)
+
+    def writing(self, key):
+        """Return the lock to hold for a plain write of `key`. Unless that is bytes, the write may concern any key."""
+        if self._changed_keys and (type(key) is not bytes or key in self._changed_keys or None in self._changed_keys):
+            return self._changing
+        return NO_LOCK
+
+
+cdef inline bint is_at_hand(family) noexcept:
+    return family is None or isinstance(family, FamilyRef)
+
+
 cdef class ChunkedScan:
     """The frequent steps of an asyncio scan. The subclass has `_next_chunk`, which gets the chunks that `take_inline` cannot.
 
@@ -189,6 +263,14 @@ cdef class ChunkedScan:
         self._is_released = self._ended
         self.add(items)
         return True
+
+    def _take_whole(self):
+        """Return all items that are left, if that needs no thread and no pause. Otherwise return None, and keep them."""
+        if not self._ended and (nokv_monotonic_ns() > self._host.slice_end_ns or not self.take_inline() or not self._ended):
+            return None
+        items, self.items = self.items[self.position:] if self.position else self.items, []
+        self.position = 0
+        return items
 
     def _add(self, list items not None):
         self.add(items)

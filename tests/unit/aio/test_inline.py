@@ -14,8 +14,8 @@ import pytest
 import nokv
 import nokv.aio
 from nokv._ext.base.scopes import Scope
+from nokv._ext.db.inline import SHORT_CALLS
 from nokv.aio.threads import Host
-from nokv.aio.transaction_calls import SHORT_CALLS
 from nokv.api import view_codecs
 from nokv.api.fair_queue import Ticket
 from nokv.engine.write.writer import Writer
@@ -372,6 +372,8 @@ async def read_in_block(db):
 
 
 BUSY_CALLS = {
+    "awaited scan": lambda db: db.scan(limit=3),
+    "awaited scan of a view": lambda db: db.typed(key=bytes, value=bytes).scan(limit=3),
     "get": lambda db: db.get(b"001"),
     "put": lambda db: db.put(b"k", b"v"),
     "scan": lambda db: rows_of(db.scan(b"x")),
