@@ -47,14 +47,11 @@ async def declare_view[W](
 ) -> W:
     """Declare a family, and return its view, which has the class `kind`."""
     db._check_can_declare()
-    key, key_fields = _key_of(arguments.key, arguments.value)
-    codecs = Codecs(key, arguments.value, key_fields)
-    schema = Schema(key_layout(key), value_layout(arguments.value), key_fields)
+    codecs, schema = _codecs_and_schema(arguments.key, arguments.value)
     functions = _checked_upgrades(upgrade, arguments.version)
     wanted = Wanted(
         _checked_name(arguments.name), schema, _definitions(arguments.indexes), arguments.version, tuple(functions)
     )
-    _check_key(schema, arguments)
     convert = Upgrade(arguments.version, functions, arguments.value, schema.value, codecs.rows)
     declaration = await procedures.declare(db, wanted, convert, progress)
 
@@ -92,11 +89,25 @@ def _key_of(key: Any, value: Any) -> tuple[Any, tuple[str, ...]]:
     return key, ()
 
 
-def _check_key(schema: Schema, arguments: Arguments) -> None:
+def _codecs_and_schema(key: Any, value: Any) -> tuple[Codecs, Schema]:
+    """Examine the arguments `key` and `value`, which a program that opens a directory for each job passes often."""
+    try:
+        hash((key, value))
+    except TypeError:  # The key may be a list, and `Annotated` may hold any object.
+        return _examined.__wrapped__(key, value)
+    return _examined(key, value)
+
+
+@functools.lru_cache(maxsize=64)
+def _examined(given_key: Any, value: Any) -> tuple[Codecs, Schema]:
+    key, key_fields = _key_of(given_key, value)
+    codecs = Codecs(key, value, key_fields)
+    schema = Schema(key_layout(key), value_layout(value), key_fields)
     paths = Paths(schema)
-    for name in schema.key_fields:
+    for name in key_fields:
         if (kind := paths.place(name).type).name not in SCALARS:
-            raise UsageError(f"the field {name!r} of {arguments.value!r} cannot be a key, because its type is {kind}")
+            raise UsageError(f"the field {name!r} of {value!r} cannot be a key, because its type is {kind}")
+    return codecs, schema
 
 
 def _checked_upgrades(upgrade: Any, version: int) -> Mapping[int, Callable[[Any], Any]]:

@@ -65,11 +65,14 @@ def patched(record: Any, fields: Mapping[str, Any]) -> Any:
 def _replacer(kind: Any) -> Callable[..., Any]:
     """Return a function like `copy.replace` for the records of a class."""
     if hasattr(kind, "model_validate"):
-        fields = type_of(kind).fields
-        serialized = {field.name for field in fields if any(each.name == "any" for each in field.type.nested())}
+        described = type_of(kind).fields
+        serialized = {field.name for field in described if any(each.name == "any" for each in field.type.nested())}
         return functools.partial(_validated_copy, serialized)
-    if dataclasses.is_dataclass(kind) and not all(field.init for field in dataclasses.fields(kind)):
-        return _assigned_copy
+    if dataclasses.is_dataclass(kind):
+        fields = dataclasses.fields(kind)
+        if not all(field.init for field in fields):
+            return _assigned_copy
+        return functools.partial(_constructed_copy, [field.name for field in fields])
     if any(not field.init or field.alias != field.name for field in getattr(kind, "__attrs_attrs__", ())):
         return _assigned_copy
     return copy.replace
@@ -80,6 +83,14 @@ def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:
     them, and would otherwise convert them a second time."""
     written = model.model_dump(include=serialized, by_alias=False, round_trip=True) if serialized else {}
     return type(model).model_validate(dict(iter(model)) | written | changes, by_alias=False, by_name=True)
+
+
+def _constructed_copy(names: list[str], record: Any, /, **changes: Any) -> Any:
+    """Do what `copy.replace` does for a dataclass, which would examine its fields again at each call."""
+    for name in names:
+        if name not in changes:
+            changes[name] = getattr(record, name)
+    return type(record)(**changes)
 
 
 def _assigned_copy(record: Any, /, **changes: Any) -> Any:

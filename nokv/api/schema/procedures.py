@@ -14,13 +14,15 @@ All functions here work with any store, blocking or not (driving.py).
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 from nokv._ext.typed.entries import Changes, IndexPlan, Keeper
+from nokv._ext.typed.fields import row_bytes
 from nokv.api.encodings import Note
 from nokv.api.hidden import RECORDS_FAMILY, declaration_key, expiry_mark_key, index_prefix, own_prefix
 from nokv.api.schema.changes import (
@@ -54,21 +56,24 @@ type Progress = Callable[[int], object]
 
 async def read_declaration(db: Any, family: str) -> Declaration | None:
     """Return the declaration of a family, or None if it has none."""
-    found = await _read_stored(db, family)
+    data = await _stored_data(db, family)
+    found = None if data is None else decode_declaration(data, family)
     return None if found is None or found.phase is Phase.WITHDRAWN else found
 
 
 async def declare(
     db: Any, wanted: Wanted, convert: Upgrade | None = None, progress: Progress | None = None
 ) -> Declaration:
-    """Make the family serve `wanted`, and return its declaration. Nothing is written if it does so already."""
+    """Make the family serve `wanted`, and return its declaration. Nothing is written if it does so already.
+
+    The caller lets `db` see the declarations before it relies on this one."""
     while True:
-        stored = await _read_stored(db, wanted.family)
+        data = await _stored_data(db, wanted.family)
+        stored = None if data is None else decode_declaration(data, wanted.family)
         following = declared(stored, wanted)
-        if stored is not None and following is stored and serves(stored, wanted):
-            _check_writable(wanted.family, stored)
-            await resolved(db._see_declarations())
-            return stored
+        if data is not None and following is stored and serves(following, wanted):
+            _check_writable(wanted.family, data)
+            return following
 
         # Whatever can fail without a write comes first, so that such a failure leaves the database as it is.
         adopts_former = False
@@ -171,27 +176,27 @@ async def _change(
         stored = await read_declaration(db, family)
         if stored is None:
             raise NotFound(f"the family {family!r} is not declared", hint="a program's db.declare(...) does that")
-        _check_writable(family, stored)
+        _check_writable(family, encode_declaration(stored))
         work = await _Work.begin(db, family, None, progress, create=False)
         if await work.store(stored, change(stored)):
             return await work.settle()
 
 
-def _check_writable(family: str, declaration: Declaration) -> None:
+def _check_writable(family: str, declaration: bytes) -> None:
     """Raise if this release cannot keep the declaration, or if only a program with the upgrade can go on with it."""
-    keeper = keeper_to_read(family, encode_declaration(declaration))
+    keeper = keeper_to_read(family, declaration)
     if keeper is not None and keeper.refusal is not None:
         raise keeper.refusal()
 
 
-async def _read_stored(db: Any, family: str) -> Declaration | None:
+async def _stored_data(db: Any, family: str) -> bytes | None:
     await resolved(db.refresh())  # A read-only handle may be a moment behind.
     try:
         hidden = await resolved(db.family(RECORDS_FAMILY))
     except NotFound:
         return None
-    data = await resolved(hidden.get(declaration_key(family)))
-    return None if data is None else decode_declaration(data, family)
+    data: bytes | None = await resolved(hidden.get(declaration_key(family)))
+    return data
 
 
 async def _check_adoption(db: Any, wanted: Wanted, declaration: Declaration, convert: Upgrade | None) -> bool:
@@ -248,7 +253,7 @@ async def _next_rows(scan: Any) -> list[Row]:
     size, count = 0, 1
     while len(rows) < STEP_ROWS_MAX and size < STEP_BYTES_MAX and (more := await resolved(scan.fetch(count))):
         rows += more
-        size += sum([len(value) for _, value in more])
+        size += row_bytes(more)
         # Ask for no more rows than fit if they are like the earlier ones.
         count = min(FETCHED_ROWS, STEP_ROWS_MAX - len(rows), 1 + (STEP_BYTES_MAX - size) * len(rows) // (size + 1))
     return rows
@@ -256,6 +261,8 @@ async def _next_rows(scan: Any) -> list[Row]:
 
 def _one_step_of(rows: list[Row]) -> list[Row]:
     """Return the first rows, up to the one that reaches STEP_BYTES_MAX. A fetch may bring more than expected."""
+    if len(rows) <= STEP_ROWS_MAX and row_bytes(rows) < STEP_BYTES_MAX:
+        return rows
     sizes = list(accumulate([len(value) for _, value in rows]))
     return rows[: min(bisect_left(sizes, STEP_BYTES_MAX) + 1, STEP_ROWS_MAX)]
 
@@ -278,7 +285,7 @@ class _Work:
         self._convert = convert
         self._progress = progress
         self._keeper: Keeper | None = None  # of the revision that was worked on last
-        self._converted: dict[Row, bytes] = {}  # the results of an attempt that has not committed
+        self._converted: list[tuple[Row, bytes]] = []  # the results of the last attempt, which may not have committed
         self._has_marked = False  # the latest attempt has found or written the expiry mark, and has stopped there
         self._is_mark_announced = False
         self._duplicates_seen: dict[int, _Failure] = {}  # by the number of the index, even if the attempt has lost
@@ -423,14 +430,17 @@ class _Work:
                 txn.put(expiry_mark_key(self._name), b"", family=self._hidden)
             self._has_marked = True
             return declaration
+        if declaration.phase is Phase.ADOPTING:  # Otherwise their writers have checked them.
+            for key, value in rows:
+                keeper.check(key, value)
         changes = Changes(keeper, indexes=plans)
         try:
-            for (key, value), expiry in zip(rows, expiries, strict=True):
-                changes.write(key, None, value, expiry, True, False)
+            changes.enter(rows, expiries)
             changes.finish(await resolved(txn.get_many(changes.unique_entries(), family=self._hidden)))
         except Duplicate as error:
             raise await self._duplicates(txn, keeper, plans, rows, error) from None
-        self._put(txn, changes.writes, self._hidden)
+        entries = changes.writes
+        self._put(txn, map(itemgetter(0, 1), entries), list(map(itemgetter(2), entries)), self._hidden)
         return replace(declaration, cursor=rows[-1][0] + b"\0", done=declaration.done + len(rows))
 
     async def _duplicates(
@@ -441,7 +451,7 @@ class _Work:
         owners: dict[bytes, bytes | None] = {}
         for key, value in rows:
             changes = Changes(keeper, indexes=plans)
-            changes.write(key, None, value, None, True, False)
+            changes.enter([(key, value)], [None])
             for entry in changes.unique_entries():
                 if entry not in owners:
                     owner = await resolved(txn.get(entry, family=self._hidden))
@@ -456,11 +466,12 @@ class _Work:
         return Duplicate("; ".join(problems) or str(first), index=first.index, hint=hint)
 
     @staticmethod
-    def _put(txn: Any, rows: list[tuple[bytes, Any, int | None]], family: Any) -> None:
-        txn.put_many([(key, value) for key, value, expiry in rows if expiry is None], family=family)
-        for key, value, expiry in rows:
-            if expiry is not None:
-                txn.put(key, value, expires_at_ms=expiry, family=family)
+    def _put(txn: Any, rows: Iterable[Row], expiries: list[int | None], family: Any) -> None:
+        if not any(expiries):
+            txn.put_many(rows, family=family)
+            return
+        for (key, value), expiry in zip(rows, expiries, strict=True):
+            txn.put(key, value, expires_at_ms=expiry, family=family)
 
     # -- upgrades -----------------------------------------------------------------------------------------------------
     async def _upgrade(self, txn: Any, declaration: Declaration) -> Declaration:
@@ -473,21 +484,24 @@ class _Work:
             return rest if later else revised(rest)
         rows = _one_step_of(self._upgraded(declaration, outdated, rows))  # They may have grown.
         txn._write_as_is()
-        self._put(txn, [(*row, expiry) for row, expiry in zip(rows, expiries, strict=False)], self._family)
+        self._put(txn, rows, expiries[: len(rows)], self._family)
         return replace(declaration, cursor=rows[-1][0] + b"\0", done=declaration.done + len(rows))
 
     def _upgraded(self, declaration: Declaration, outdated: Outdated, rows: list[Row]) -> list[Row]:
         """Return the new rows. The program's function is not called again for a record that an earlier attempt has
         converted, but not stored."""
-        keeper, convert, converted = self._keeper_of(declaration), self._convert, self._converted
+        keeper, convert = self._keeper_of(declaration), self._convert
         if convert is None or convert.version != declaration.version:
             assert keeper.refusal is not None
             raise keeper.refusal()
+        is_repeated = rows and self._converted and self._converted[-1][0][0] >= rows[0][0]
+        earlier = dict(self._converted) if is_repeated else {}
+        convert_row, upgraded = convert.function_for(outdated), []
         for row in rows:
-            if row not in converted:
-                key, value = row
-                new = convert(key, value, outdated)
+            key, value = row
+            if not earlier or (new := earlier.get(row)) is None:
+                new = convert_row(key, value)
                 keeper.check(key, new)
-                converted[row] = new
-        self._converted = {row: converted[row] for row in rows}
-        return [(row[0], value) for row, value in self._converted.items()]
+            upgraded.append((key, new))
+        self._converted = list(zip(rows, map(itemgetter(1), upgraded), strict=True))
+        return upgraded

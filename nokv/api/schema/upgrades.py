@@ -12,8 +12,6 @@ from nokv.errors import SchemaMismatch
 
 type Function = Callable[[Any], Any]
 
-_decode_beginning = json.JSONDecoder().raw_decode
-
 
 class Upgrade:
     """Converts records to `version`, whose class is `value` with the `layout`. `functions` has one for each later
@@ -25,35 +23,42 @@ class Upgrade:
         self.version = version
         self._functions = functions
         self._codec = codec
-        self._record_of = _converter(without_alias(value)) if layout.form == "json" and value is not json else None
+        is_record = layout.form == "json" and value is not json
+        self._parse: Function
+        self._record_of: Function | None
+        self._parse, self._record_of = _functions_of_library(without_alias(value)) if is_record else (json.loads, None)
         self._names = frozenset(field.stored for field in layout.type.fields)
-        self._former: tuple[Outdated, Callable[[bytes], Any]] | None = None
 
-    def __call__(self, key: bytes, data: bytes, outdated: Outdated) -> bytes:
-        """Return the new value of a record. An error of a function is raised as it is, with a note that names the
-        record."""
-        if self._former is None or self._former[0] is not outdated:
-            self._former = outdated, _loader(outdated.value)
-        _, load = self._former
-        try:
-            fields = load(data)
-            for version in range(outdated.version + 1, self.version + 1):
-                given = tuple(fields) if type(fields) is dict else ()
-                fields = self._functions[version](fields)
-        except Exception as error:
-            error.add_note(f"in the upgrade of the record {self._codec.key_of(key)!r:.200}; `declare` continues there")
-            raise
-        try:
-            record = fields if self._record_of is None else self._record_of(fields)
-            if self._names and type(fields) is dict and not self._names.issuperset(fields):
-                self._check_names(fields.keys() - given, record)
-            return bytes(self._codec.value_bytes(record))
-        except (TypeError, ValueError) as error:
-            raise SchemaMismatch(
-                f"the upgrade of the record {self._codec.key_of(key)!r:.200} "
-                f"does not fit version {self.version}: {error}",
-                hint="the function must return the new fields; correct it, and `declare` continues at that record",
-            ) from None
+    def function_for(self, outdated: Outdated) -> Callable[[bytes, bytes], bytes]:
+        """Return a function that takes a key and a value of this version, and returns the new value.
+
+        It raises an error of the program's functions as it is, with a note that names the record."""
+        load, record_of, names = _loader(outdated.value, self._parse), self._record_of, self._names
+        versions, functions, codec = range(outdated.version + 1, self.version + 1), self._functions, self._codec
+
+        def upgraded(key: bytes, data: bytes) -> bytes:
+            try:
+                fields = load(data)
+                for version in versions:
+                    given = tuple(fields) if type(fields) is dict else ()
+                    fields = functions[version](fields)
+            except Exception as error:
+                error.add_note(f"in the upgrade of the record {codec.key_of(key)!r:.200}; `declare` continues there")
+                raise
+            try:
+                record = fields if record_of is None else record_of(fields)
+                if names and type(fields) is dict and not names.issuperset(fields):
+                    self._check_names(fields.keys() - given, record)
+                value = codec.value_bytes(record)
+            except (TypeError, ValueError) as error:
+                raise SchemaMismatch(
+                    f"the upgrade of the record {codec.key_of(key)!r:.200} "
+                    f"does not fit version {self.version}: {error}",
+                    hint="the function must return the new fields; correct it, and `declare` continues at that record",
+                ) from None
+            return value if type(value) is bytes else bytes(value)
+
+        return upgraded
 
     def _check_names(self, added: set[str], record: Any) -> None:
         """Raise ValueError if the class has ignored a field that the function has made, such as a misspelled one.
@@ -64,23 +69,20 @@ class Upgrade:
             raise ValueError(f"there is no field {min(ignored)!r}; the fields are {', '.join(sorted(self._names))}")
 
 
-def _loader(layout: Layout) -> Callable[[bytes], Any]:
+def _loader(layout: Layout, parse: Function) -> Callable[[bytes], Any]:
     """Return a function that gives the stored fields of a value, with the defaults of those that it lacks."""
     if layout.form != "json":
         return layout_codec(layout).decode
+
+    def loaded(data: bytes) -> Any:
+        try:
+            return parse(data)
+        except ValueError:  # An imported record may have NaN, which only Python's own parser takes.
+            return json.loads(data)
+
     if not any(field.default for kind in layout.type.nested() for field in kind.fields):
-        return _loaded
-    return lambda data: _with_defaults(layout.type, _loaded(data))
-
-
-def _loaded(data: bytes) -> Any:
-    """Do what `json.loads` does, in half the time if the data is UTF-8 without spaces around it."""
-    try:
-        text = data.decode()
-        value, end = _decode_beginning(text)
-    except ValueError:
-        return json.loads(data)
-    return value if end == len(text) else json.loads(data)
+        return loaded
+    return lambda data: _with_defaults(layout.type, loaded(data))
 
 
 def _with_defaults(kind: Type, value: Any) -> Any:
@@ -97,18 +99,13 @@ def _with_defaults(kind: Type, value: Any) -> Any:
     return value
 
 
-def _converter(kind: Any) -> Callable[[Any], Any]:
-    """Return a function that makes a record of fields, each of which is as JSON has it or as the class does."""
+def _functions_of_library(kind: Any) -> tuple[Function, Function]:
+    """Return two functions of the library that handles a class. The first parses JSON. The second makes a record of
+    fields, each of which is as JSON has it or as the class does. Both raise ValueError."""
     if hasattr(kind, "model_validate_json"):
-        from pydantic_core import to_json
+        from pydantic_core import from_json, to_json
 
-        return lambda fields: kind.model_validate_json(to_json(fields))
+        return from_json, lambda fields: kind.model_validate_json(to_json(fields))
     import msgspec
 
-    def convert(fields: Any) -> Any:
-        try:
-            return msgspec.convert(fields, kind, strict=False, str_keys=True)
-        except msgspec.ValidationError as error:
-            raise ValueError(str(error)) from None
-
-    return convert
+    return msgspec.json.decode, lambda fields: msgspec.convert(fields, kind, strict=False, str_keys=True)
