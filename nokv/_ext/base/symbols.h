@@ -96,54 +96,75 @@ static inline void nokv_repeat(uint8_t* out, size_t period, size_t length) {
     for (size_t at = 0, stride = strides[period]; at < length; at += stride) memcpy(out + at, pattern, 16);
 }
 
-/* Return 1 if the tokens produce exactly `raw_size` bytes, otherwise 0. Any input is safe. Both buffers need slack.
+/* The state of unpacking one value: `in` is its next token, which produces the bytes from `out` on. */
+typedef struct nokv_unpacker {
+    const nokv_symbol* items;           /* never NULL */
+    size_t count;
+    const uint8_t *in, *end;
+    uint8_t *target, *out, *limit;
+} nokv_unpacker;
+
+static inline nokv_unpacker nokv_unpacker_start(const nokv_symbols* symbols, const uint8_t* in, size_t size,
+                                                uint8_t* target, size_t raw_size) {
+    static const nokv_symbol no_symbol;
+    size_t count = symbols == NULL ? 0 : symbols->count;
+    return (nokv_unpacker){count ? symbols->items : &no_symbol, count, in, in + size, target, target, target + raw_size};
+}
+
+static inline int nokv_has_tokens(const nokv_unpacker* u) { return u->in < u->end && u->out < u->limit; }
+static inline int nokv_is_complete(const nokv_unpacker* u) { return u->in == u->end && u->out == u->limit; }
+
+/* Unpack the next token, which must exist. Return 0 if it is malformed.
  *
  * Mispredicted branches take most of the time, so symbols and runs of up to 16 literals share one path. */
-static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, size_t size, uint8_t* target,
-                              size_t raw_size) {
-    static const nokv_symbol no_symbol;
-    const uint8_t* end = in + size;
-    uint8_t *out = target, *limit = target + raw_size;
-    size_t count = symbols == NULL ? 0 : symbols->count;
-    const nokv_symbol* items = count ? symbols->items : &no_symbol;
-    while (in < end && out < limit) {
-        size_t first = in[0], number = first << 8 | in[1], length, distance;
-        if (__builtin_expect(first < NOKV_LITERAL + 16, 1)) {
-            /* `is_symbol` is all ones for a symbol and zero for literals, and selects between the two without a branch. */
-            size_t is_symbol = -(size_t)(first < NOKV_LITERAL);
-            size_t code = first > NOKV_LITERAL ? first : NOKV_LITERAL;      /* a symbol is as long as one literal's token */
-            /* Refuse count <= number < NOKV_SYMBOLS_MAX. A smaller number wraps around, and that of literals is larger. */
-            if (__builtin_expect(number - count < NOKV_SYMBOLS_MAX - count, 0)) return 0;
-            const nokv_symbol* symbol = &items[number & is_symbol];
-            uintptr_t literals = (uintptr_t)(in + 1);
-            /* Copy 16 bytes of the symbol or of the literals, and then advance by the true lengths. */
-            memcpy(out, (const void*)(literals ^ ((literals ^ (uintptr_t)symbol) & is_symbol)), 16);
-            out += code - (NOKV_LITERAL - 1) + ((size_t)(symbol->size - 1) & is_symbol);
-            in += code - (NOKV_LITERAL - 2);
-        } else if (first < NOKV_COPY) {                 /* more than 16 literals */
-            length = first - NOKV_LITERAL + 1;
-            in++;
-            if (length > (size_t)(end - in) || length > (size_t)(limit - out)) return 0;
-            for (size_t at = 0; at < length; at += 16) memcpy(out + at, in + at, 16);
-            in += length;
-            out += length;
-        } else {                                        /* a copy of earlier output */
-            distance = in[1] | (size_t)in[2] << 8;
-            length = first == NOKV_LONG_COPY ? in[3] | (size_t)in[4] << 8 : first - NOKV_COPY + NOKV_COPY_MIN;
-            in += first == NOKV_LONG_COPY ? 5 : 3;
-            if (distance == 0 || distance > (size_t)(out - target) || length > (size_t)(limit - out)) return 0;
-            if (distance < 16) {                        /* a move of 16 bytes would overlap its own source */
-                nokv_repeat(out, distance, length);
-            } else {
-                /* Most copies are short, so the first 32 bytes are moved whatever the length, as far as the slack allows. */
-                memcpy(out, out - distance, 16);
-                if (limit - out >= 16) memcpy(out + 16, out + 16 - distance, 16);
-                for (size_t at = 32; at < length; at += 16) memcpy(out + at, out + at - distance, 16);
-            }
-            out += length;
+static inline __attribute__((always_inline)) int nokv_unpack_token(nokv_unpacker* u) {
+    const uint8_t* in = u->in;
+    uint8_t* out = u->out;
+    size_t first = in[0], number = first << 8 | in[1], length, distance;
+    if (__builtin_expect(first < NOKV_LITERAL + 16, 1)) {
+        /* `is_symbol` is all ones for a symbol and zero for literals, and selects between the two without a branch. */
+        size_t is_symbol = -(size_t)(first < NOKV_LITERAL);
+        size_t code = first > NOKV_LITERAL ? first : NOKV_LITERAL;      /* a symbol is as long as one literal's token */
+        /* Refuse count <= number < NOKV_SYMBOLS_MAX. A smaller number wraps around, and that of literals is larger. */
+        if (__builtin_expect(number - u->count < NOKV_SYMBOLS_MAX - u->count, 0)) return 0;
+        const nokv_symbol* symbol = &u->items[number & is_symbol];
+        uintptr_t literals = (uintptr_t)(in + 1);
+        /* Copy 16 bytes of the symbol or of the literals, and then advance by the true lengths. */
+        memcpy(out, (const void*)(literals ^ ((literals ^ (uintptr_t)symbol) & is_symbol)), 16);
+        length = code - (NOKV_LITERAL - 1) + ((size_t)(symbol->size - 1) & is_symbol);
+        in += code - (NOKV_LITERAL - 2);
+    } else if (first < NOKV_COPY) {                 /* more than 16 literals */
+        length = first - NOKV_LITERAL + 1;
+        in++;
+        if (length > (size_t)(u->end - in) || length > (size_t)(u->limit - out)) return 0;
+        for (size_t at = 0; at < length; at += 16) memcpy(out + at, in + at, 16);
+        in += length;
+    } else {                                        /* a copy of earlier output */
+        distance = in[1] | (size_t)in[2] << 8;
+        length = first == NOKV_LONG_COPY ? in[3] | (size_t)in[4] << 8 : first - NOKV_COPY + NOKV_COPY_MIN;
+        in += first == NOKV_LONG_COPY ? 5 : 3;
+        if (distance == 0 || distance > (size_t)(out - u->target) || length > (size_t)(u->limit - out)) return 0;
+        if (distance < 16) {                        /* a move of 16 bytes would overlap its own source */
+            nokv_repeat(out, distance, length);
+        } else {
+            /* Most copies are short, so the first 32 bytes are moved whatever the length, as far as the slack allows. */
+            memcpy(out, out - distance, 16);
+            if (u->limit - out >= 16) memcpy(out + 16, out + 16 - distance, 16);
+            for (size_t at = 32; at < length; at += 16) memcpy(out + at, out + at - distance, 16);
         }
     }
-    return in == end && out == limit;
+    u->in = in;
+    u->out = out + length;
+    return 1;
+}
+
+/* Return 1 if the tokens produce exactly `raw_size` bytes, otherwise 0. Any input is safe. Both buffers need slack. */
+static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, size_t size, uint8_t* target,
+                              size_t raw_size) {
+    nokv_unpacker u = nokv_unpacker_start(symbols, in, size, target, raw_size);
+    while (nokv_has_tokens(&u))
+        if (!nokv_unpack_token(&u)) return 0;
+    return nokv_is_complete(&u);
 }
 
 /* -- packing -------------------------------------------------------------------------------------------------------- */

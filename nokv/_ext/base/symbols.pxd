@@ -20,8 +20,10 @@ cdef extern from "symbols.h" nogil:
     ctypedef struct Packer "nokv_packer":
         pass
 
-    bint unpack "nokv_unpack"(const Symbols* symbols, const uint8_t* source, size_t size, uint8_t* target, size_t raw_size) noexcept
     void packer_start "nokv_packer_start"(Packer* packer, const Symbols* symbols) noexcept
     size_t pack_bound "nokv_pack_bound"(size_t size) noexcept
     size_t pack "nokv_pack"(Packer* packer, const uint8_t* source, size_t size, uint8_t* target) noexcept
     Symbols* train_symbols "nokv_train"(const uint8_t* sample, const uint32_t* ends, size_t values) noexcept
+
+# Return True if the tokens produce exactly `raw_size` bytes, which is less than 2 GiB. Any input is safe. Both buffers need slack.
+cdef bint unpack(const Symbols* symbols, const uint8_t* source, size_t size, uint8_t* target, size_t raw_size) noexcept nogil

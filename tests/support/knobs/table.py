@@ -17,6 +17,7 @@ ENGINE: Table = {
     "_ext.base.skipcache.GROWTH": (1,),
     "_ext.base.skipcache.RUNS_MAX": (1, 3),
     "_ext.base.skipcache.RUN_ENTRIES_MIN": (1, 3),
+    "_ext.base.symbols.WIDE_MIN": (0, NEVER),
     "_ext.db.transaction.HIDDEN_ROWS_MIN": (1, 2),
     "_ext.memtable.memtable.FORGET_STEPS": (0, 1),
     "_ext.memtable.memtable.SETTLE_HELD_MAX": (0, 2),
