@@ -13,6 +13,16 @@ cdef Cursor* merge_cursors(Cursor** children, int n) noexcept nogil
 # result only in the direction of the last move.
 cdef Cursor* merge_alone(Cursor* c) noexcept nogil
 
+# Return the child that is on the current entry, or `c` itself if it is not a merge. Set `rival` to the internal key that comes
+# next in the other children, or to an empty slice. The caller may move the child onward, and must then call merge_resume.
+cdef Cursor* merge_leader(Cursor* c, Slice* rival) noexcept nogil
+cdef void merge_resume(Cursor* c) noexcept nogil
+
+# Move onward to the first entry that is not below `target`, or going backward to the last one below it. Unlike a seek, this
+# leaves alone the children that are beyond it already. Return False, and do nothing, unless `c` is a merge that is on an entry
+# and has last moved in this direction.
+cdef bint merge_advance(Cursor* c, Slice target, bint backward) noexcept nogil
+
 # Until its next `reset`, the merge leaves values packed, and its user calls load_value for those that it needs. That also
 # holds for the result of merge_alone. This does nothing if `c` is not a merge.
 cdef void merge_defer_values(Cursor* c) noexcept nogil

@@ -213,6 +213,17 @@ cdef void merge_seek(Cursor* self, Slice internal_key) noexcept nogil:
     m.sought = True
 
 
+cdef inline void step_below(Cursor* child, Slice key) noexcept nogil:
+    """Move a child from where a seek of `key` has left it to its last entry below that key. A child that has failed stays so."""
+    if child.valid:
+        child.ops.prev(child)
+    elif child.status == CURSOR_OK:
+        child.ops.seek_last(child)
+    # A memtable may have received entries at or above the key since the seek. Step over those too.
+    while child.valid and compare_internal(child.key, key) >= 0:
+        child.ops.prev(child)
+
+
 cdef bint change_direction(MergeCursor* m, bint backward) noexcept nogil:
     """Bring every child but the current one to the other side of the current key. Return False if there is no memory."""
     cdef Cursor* current = m.heap[0].cursor
@@ -238,16 +249,8 @@ cdef bint change_direction(MergeCursor* m, bint backward) noexcept nogil:
         # Put the child on its first entry that is not below the key. After a seek of the merge, it is there already.
         if not m.sought:
             child.ops.seek(child, key)
-        if child.status != CURSOR_OK:
-            continue                    # rebuild() reports it
         if backward:
-            if child.valid:
-                child.ops.prev(child)
-            else:
-                child.ops.seek_last(child)
-            # A memtable may have received entries at or above the key since the seek. Step over those too.
-            while m.sought and child.valid and compare_internal(child.key, key) >= 0:
-                child.ops.prev(child)
+            step_below(child, key)
         elif child.valid and compare_internal(child.key, key) == 0:
             child.ops.next(child)
     m.backward = backward
@@ -264,8 +267,14 @@ cdef inline void merge_step(MergeCursor* m, bint backward) noexcept nogil:
             step_child(current, backward)
             rebuild(m)
         return
-    m.sought = False
     step_child(current, backward)
+    restore_heap(m)
+
+
+cdef inline void restore_heap(MergeCursor* m) noexcept nogil:
+    """Give the top child its new place after it has moved onward."""
+    cdef Cursor* current = m.heap[0].cursor
+    m.sought = False
     if current.status != CURSOR_OK:
         m.base.status = current.status
     elif m.heap_size > 1:
@@ -359,6 +368,35 @@ cdef Cursor* merge_alone(Cursor* c) noexcept nogil:
     return m.heap[0].cursor if m.heap_size == 1 and m.base.valid else c
 
 
+cdef Cursor* merge_leader(Cursor* c, Slice* rival) noexcept nogil:
+    cdef MergeCursor* m = <MergeCursor*>c.impl
+    rival[0] = Slice(NULL, 0)
+    if c.ops != &MERGE_OPS:
+        return c
+    if m.heap_size > 1:
+        rival[0] = m.heap[2 if m.heap_size > 2 and before(m, &m.heap[2], &m.heap[1]) else 1].cursor.key
+    return m.heap[0].cursor
+
+
+cdef void merge_resume(Cursor* c) noexcept nogil:
+    if c.ops == &MERGE_OPS:
+        restore_heap(<MergeCursor*>c.impl)
+
+
+cdef bint merge_advance(Cursor* c, Slice target, bint backward) noexcept nogil:
+    cdef MergeCursor* m = <MergeCursor*>c.impl
+    cdef Cursor* child
+    if c.ops != &MERGE_OPS or not c.valid or m.backward != backward:
+        return False
+    while c.valid and (compare_internal(m.heap[0].cursor.key, target) < 0) != backward:
+        child = m.heap[0].cursor
+        child.ops.seek(child, target)
+        if backward:
+            step_below(child, target)
+        restore_heap(m)
+    return True
+
+
 cdef void merge_defer_values(Cursor* c) noexcept nogil:
     if c.ops == &MERGE_OPS:
         (<MergeCursor*>c.impl).defers_values = True
@@ -392,11 +430,8 @@ cdef inline void skip_child(Cursor* c, Slice low, Slice high, Slice target, uint
     if c.ops.newest(c, low, high) >= below:
         return
     c.ops.seek(c, target)
-    if backward and c.status == CURSOR_OK:
-        if c.valid:
-            c.ops.prev(c)
-        else:
-            c.ops.seek_last(c)
+    if backward:
+        step_below(c, target)
 
 
 cdef void cursor_skip(Cursor* c, Slice low, Slice high, Slice target, uint64_t below, bint backward) noexcept nogil:

@@ -89,16 +89,19 @@ cdef void watch_end(SkipCache* cache, Watch* w) noexcept nogil
 # Look for a run to jump over. This is called for every LOOKUP_STEPS-th entry that was not a value. `c` must be on an entry
 # that has not been handled yet, or that was not a value either. `yielded` differs from the previous call if the reader
 # has met a value since then. Return True if `c` has jumped over a run and is on the next entry to read.
-cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexcept nogil
+#
+# With `includes_key`, the reader states that it has not met a value of the cursor's key so far. A new run then begins with that
+# key, so the next reader that looks at the same place finds the run at once.
+cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward, bint includes_key) noexcept nogil
 
-cdef inline bint pass_entry(Passage* p, Cursor* c, int64_t yielded, bint backward) noexcept nogil:
+cdef inline bint pass_entry(Passage* p, Cursor* c, int64_t yielded, bint backward, bint includes_key) noexcept nogil:
     """Count an entry that was not a value, and call `pass_over` when it is due. Return True if `c` has jumped."""
     p.passed += 1
     p.steps += 1
     if p.steps < LOOKUP_STEPS:
         return False
     p.steps = 0
-    return pass_over(p, c, yielded, backward)
+    return pass_over(p, c, yielded, backward, includes_key)
 
 # Move `c` to the last entry below the internal key `target`.
 cdef void go_below(Passage* p, Cursor* c, Slice target) noexcept nogil

@@ -17,6 +17,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_SEEK, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer
+from nokv._ext.base.merge cimport merge_advance
 
 cdef enum:
     RUNS_ROOM = 8192                # the size of the list, and the largest value of RUNS_MAX
@@ -304,12 +305,12 @@ cdef bint put_edge(Edge* e, const uint8_t* key, size_t size, bint after) noexcep
     return True
 
 
-cdef bint begin_run(Passage* p, const uint8_t* key, size_t size, bint backward) noexcept nogil:
-    """Begin an empty run next to `key`. The key itself is excluded, because it may have a value."""
+cdef bint begin_run(Passage* p, const uint8_t* key, size_t size, bint after) noexcept nogil:
+    """Begin an empty run just before `key`, or just `after` it."""
     p.walked = 0
     p.spared = 0
     p.jumps = 0
-    p.marked = put_edge(&p.low, key, size, after=not backward) and put_edge(&p.high, key, size, after=not backward)
+    p.marked = put_edge(&p.low, key, size, after) and put_edge(&p.high, key, size, after)
     return p.marked
 
 
@@ -322,6 +323,8 @@ cdef void jump(Passage* p, Cursor* c, const TombstoneRun* run, bint backward) no
     memset(key + size, 0, TRAILER_SIZE)             # before every version of that key
     target.data = key
     target.size = size + TRAILER_SIZE
+    if p.seek_below == NULL and merge_advance(c, target, backward):
+        return
     if backward:
         go_below(p, c, target)
     else:
@@ -339,7 +342,7 @@ cdef void go_below(Passage* p, Cursor* c, Slice target) noexcept nogil:
         c.ops.seek_last(c)
 
 
-cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexcept nogil:
+cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward, bint includes_key) noexcept nogil:
     cdef const uint8_t* key = c.key.data
     cdef size_t size = c.key.size - TRAILER_SIZE
     cdef TombstoneRun* run
@@ -351,7 +354,7 @@ cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexc
     if not p.marked or p.yielded != yielded:
         pass_end(p)
         p.yielded = yielded
-        if not begin_run(p, key, size, backward):
+        if not begin_run(p, key, size, after=backward == includes_key):
             return False
     else:
         p.walked += LOOKUP_STEPS

@@ -9,11 +9,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from nokv._ext.base.cursor cimport CACHE_LINE
-from nokv._ext.memtable.skiplist cimport Node, Table, node_key, node_key_size, nokv_prefetch
-
-cdef extern from *:
-    """#define NOKV_POINTER_MASK (((uint64_t)1 << 48) - 1)"""
-    uint64_t POINTER_MASK "NOKV_POINTER_MASK"
+from nokv._ext.memtable.skiplist cimport POINTER_MASK, Node, Table, node_key, node_key_size, nokv_prefetch
 
 cdef inline bint tag_matches(uint64_t slot, uint64_t hash) noexcept nogil:
     """Return True if the slot has the top 16 bits of the hash. This rejects most other keys without a visit to their nodes."""

@@ -51,7 +51,7 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.base.skipcache cimport skip_cache_record, skip_cache_put, skip_cache_release
 from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.base.merge cimport OwnedCursor
-from nokv._ext.memtable.hashindex cimport POINTER_MASK, crowded, find_node, slot_put
+from nokv._ext.memtable.hashindex cimport crowded, find_node, slot_put
 from nokv._ext.memtable.snapshotlist cimport SnapshotList, snapshots_between, snapshots_release
 from nokv._ext.base.ranges cimport RangeItem, RangeList, Ranges, ranges_build, ranges_cover, ranges_merge, ranges_release, ranges_retain
 from nokv._ext.memtable.skiplist cimport (
@@ -60,6 +60,7 @@ from nokv._ext.memtable.skiplist cimport (
     KEY_BITS,
     ORDER_LEVEL,
     PIECES_MAX,
+    POINTER_MASK,
     RECENT,
     Entry,
     Node,

@@ -19,7 +19,7 @@ and read as big-endian. Heads sort like their keys, so most comparisons need not
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.arena cimport Chunk, Pool
-from nokv._ext.base.cursor cimport Cursor
+from nokv._ext.base.cursor cimport Cursor, Slice
 from nokv._ext.base.skipcache cimport SkipCache
 from nokv._ext.memtable.snapshotlist cimport SnapshotList
 from nokv._ext.base.ranges cimport RangeList
@@ -40,6 +40,10 @@ cdef extern from *:
     void nokv_prefetch(const void* p) noexcept nogil
     void nokv_store_release(void** place, void* value) noexcept nogil
     void* nokv_load_acquire(void** place) noexcept nogil
+
+cdef extern from *:
+    """#define NOKV_POINTER_MASK (((uint64_t)1 << 48) - 1)"""
+    uint64_t POINTER_MASK "NOKV_POINTER_MASK"   # the bits of a word that a Node* needs; the others can hold a part of a hash
 
 cdef enum:
     HEIGHT_MAX = 12                 # each level has a quarter of the nodes of the one below, so this suits 4 ** 12 keys
@@ -66,14 +70,15 @@ cdef enum:
 
 # An Order is a shortcut into the skiplist: a sorted array of the nodes that reached ORDER_LEVEL when it was built. A search
 # bisects the array instead of walking the upper levels. Nodes that were linked later are missing from it, which makes a search
-# longer but not wrong. One allocation holds the struct, `heads` and `nodes`.
+# longer but not wrong. One allocation holds the struct and its arrays.
 cdef struct Order:
     Order* older                    # the Order that this one replaced, kept because readers use it without a lock
     uint64_t size                   # total size in bytes
     uint64_t made                   # how many nodes were linked when it was built; half as many more cause a rebuild
-    uint64_t count                  # the length of both arrays
+    uint64_t count                  # the length of each array
     uint64_t* heads                 # heads[i] is the head of the key of nodes[i]
     Node** nodes                    # in key order
+    size_t* landings                # the results of earlier seeks, by the hash of their target; see `_find`
     size_t common                   # the length of `prefix`
     uint8_t[ORDER_PREFIX] prefix    # the bytes with which the keys of all of `nodes` begin
 
@@ -199,3 +204,8 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
 # all nodes, and takes ownership of it.
 cdef Cursor* new_cursor(Table* t) noexcept nogil
 cdef Cursor* new_flush_cursor(Table* t, Node** nodes, uint64_t count) noexcept nogil
+
+# Move a cursor past up to `most` keys, beginning with its own, that have no value for a reader at `sequence`. Return their number,
+# which is 0 unless `c` came from new_cursor. It stops before it would pass the key of `rival`, an internal key that may be
+# empty, and it never leaves the list. Only deletes count here, and expired values do not.
+cdef size_t pass_deletes(Cursor* c, uint64_t sequence, Slice rival, size_t most, bint backward) noexcept nogil

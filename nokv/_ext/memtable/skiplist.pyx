@@ -15,7 +15,8 @@ Everything else here serves to avoid cache misses, or to make them overlap.
 A search usually skips the upper levels. It begins in the table's *Order*, a sorted array of the nodes that reach ORDER_LEVEL.
 The array has the *head* of each key: the eight bytes after the prefix that all of them share, as a number. A binary search of
 the heads touches no node. The Order is only a sample, so a stale one is still correct. It is rebuilt when the table has grown
-by half, and a search that meets too many newer nodes starts again from the top of the list.
+by half, and a search that meets too many newer nodes starts again from the top of the list. The Order also remembers where
+recent seeks have ended, because programs and the skip cache repeat many of them, and heads do not help among keys of an index.
 
 Pending keys are sorted by their heads too, and are then linked in one of two ways. If they lie close together, each search
 continues from the place of the key before it, which is known as a finger search. If they are scattered, INTERLEAVED searches
@@ -36,6 +37,7 @@ from libc.string cimport memcmp, memcpy, memset
 from nokv._ext.base.cursor cimport (
     CACHE_LINE,
     CURSOR_NO_MEMORY,
+    KIND_DELETE,
     TRAILER_SIZE,
     Cursor,
     CursorOps,
@@ -46,6 +48,7 @@ from nokv._ext.base.cursor cimport (
     read_trailer,
     sequence_of,
 )
+from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
@@ -193,9 +196,27 @@ cdef inline void _walk_level(Search* s, const uint8_t* key, size_t size, int lev
         s.after = node_next(s.node, level)
 
 cdef Node* _find(Table* t, const uint8_t* key, size_t size) noexcept nogil:
-    """Return the first node >= key, or NULL."""
-    cdef Search s
+    """Return the first node >= key, or NULL.
+
+    A *landing* is the address of the node that an earlier search has found, below some bits of its target's hash. It is only a
+    guess, which two comparisons confirm. So writers need not know of it, and any reader may replace it."""
     cdef const Order* order = <Order*>nokv_load_acquire(<void**>&t.order)
+    if order == NULL:
+        return _search(t, order, key, size)
+    cdef uint64_t hash = filter_hash(key, size), tag = hash & ~POINTER_MASK
+    cdef void** place = <void**>&order.landings[<uint32_t>hash * order.count >> 32]
+    cdef size_t landing = <size_t>nokv_load_acquire(place)
+    cdef Node* node = <Node*>(landing & POINTER_MASK)
+    if landing & ~POINTER_MASK == tag and node != NULL and not _is_below(node, key, size) \
+            and _is_below(<Node*>nokv_load_acquire(<void**>&node.previous), key, size):
+        return node
+    node = _search(t, order, key, size)
+    nokv_store_release(place, <void*>(tag | <size_t>node))
+    return node
+
+cdef inline Node* _search(Table* t, const Order* order, const uint8_t* key, size_t size) noexcept nogil:
+    """Like `_find`, without the landings. `order` may be NULL."""
+    cdef Search s
     cdef int level = ORDER_LEVEL        # the lowest level that has been walked
     if order != NULL:
         _start_from_order(t, &s, order, key, size)
@@ -222,8 +243,8 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
     if count == 0:
         return
 
-    # One allocation holds the struct and both arrays. Without memory, searches just keep using the old Order.
-    cdef size_t size = sizeof(Order) + count * (sizeof(uint64_t) + sizeof(Node*))
+    # One allocation holds the struct and its arrays. Without memory, searches just keep using the old Order.
+    cdef size_t size = sizeof(Order) + count * (sizeof(uint64_t) + sizeof(Node*) + sizeof(size_t))
     order = <Order*>malloc(size)
     if order == NULL:
         return
@@ -233,6 +254,7 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
     order.count = count
     order.heads = <uint64_t*>(<uint8_t*>order + sizeof(Order))
     order.nodes = <Node**>(order.heads + count)
+    order.landings = <size_t*>memset(order.nodes + count, 0, count * sizeof(size_t))
     node = t.head
     for i in range(count):
         node = node_next(node, ORDER_LEVEL)
@@ -756,6 +778,40 @@ cdef void _move_prev(Cursor* c) noexcept nogil:
         _set_position(c, w.node, newer)
     else:
         _go_to_oldest(c, <Node*>nokv_load_acquire(<void**>&w.node.previous))
+
+cdef inline bint _is_deleted(Node* node, uint64_t sequence) noexcept nogil:
+    """Return True if the node has a delete, or nothing, for a reader at `sequence`."""
+    cdef Entry* entry = <Entry*>nokv_load_acquire(<void**>&node.newest)
+    while entry != NULL and sequence_of(entry.packed) > sequence:
+        entry = entry_older(entry)
+    return entry == NULL or kind_of(entry.packed) == KIND_DELETE
+
+cdef inline bint _comes_before(Node* node, Slice rival, bint backward) noexcept nogil:
+    """Return True if a walk in this direction leaves the node's key before it reaches that of the internal key `rival`."""
+    cdef int order = compare_bytes(node_key(node), node_key_size(node), rival.data, rival.size - TRAILER_SIZE)
+    return order > 0 if backward else order < 0
+
+cdef size_t pass_deletes(Cursor* c, uint64_t sequence, Slice rival, size_t most, bint backward) noexcept nogil:
+    if c.ops != &_ops:
+        return 0
+    cdef CursorState* w = <CursorState*>c.impl
+    cdef Node* node = w.node
+    cdef Node* end = w.table.head if backward else NULL
+    cdef Node* following
+    cdef size_t count = 0
+    while count < most and _is_deleted(node, sequence) and (rival.size == 0 or _comes_before(node, rival, backward)):
+        following = <Node*>nokv_load_acquire(<void**>&node.previous) if backward else node_next(node, 0)
+        if following == end:
+            break
+        if w.has_scouts and not backward:
+            _scout_ahead(&w.scouts, node, following)
+        node = following
+        count += 1
+    if count and backward:
+        _go_to_oldest(c, node)
+    elif count:
+        _go_to_newest(c, node)
+    return count
 
 cdef void _flush_go_to(Cursor* c, uint64_t index) noexcept nogil:
     """Move a flush cursor to the newest version of the node at this index, and prefetch a later node."""

@@ -219,7 +219,7 @@ cdef class Iterator:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
         if not self.is_skipping:
             self.begin_skipping()
-        return pass_entry(&self.passage, c, yielded=0, backward=backward)
+        return pass_entry(&self.passage, c, yielded=0, backward=backward, includes_key=backward)
 
     cdef inline int begin_move(self) except -1:
         """Begin a move. The caller must call `end_move` afterwards, even if the move fails."""

@@ -139,7 +139,7 @@ cdef bint try_cached_jump(RangeTombstoneCursor* rc, bint backward) noexcept nogi
     rc.passage.watch = rc.reader.watch
     rc.passage.sequence = rc.reader.sequence
     rc.passage.now_ms = rc.reader.now_ms
-    return pass_over(&rc.passage, rc.inner, yielded=0, backward=backward)
+    return pass_over(&rc.passage, rc.inner, yielded=0, backward=backward, includes_key=False)
 
 
 cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:

@@ -11,7 +11,7 @@ values are large. `list` asks for the length first, and that call produces the c
 
 Short scans are frequent, so they avoid work. The merge cursor is borrowed from the view and given back at the end (`Walker` in
 view.pxd). A value is unpacked only if the scan returns it. Long runs of deleted keys are recorded for later readers, which jump
-over them (base/skipcache.pyx).
+over them (base/skipcache.pyx). A jump costs a seek, so shorter runs in a memtable are passed by a loop that only follows its links.
 
 In an inline call (base/budget.pyx), a chunk that needs the disk or too much time is given up. The scan then narrows its bounds to the
 keys that it has not returned yet, so that another thread can continue it with a new cursor.
@@ -47,6 +47,7 @@ from nokv._ext.base.cursor cimport (
     sequence_of,
 )
 from nokv._ext.base.skipcache cimport (
+    LOOKUP_STEPS,
     VERSIONS_MAX,
     SkipCache,
     Passage,
@@ -56,12 +57,14 @@ from nokv._ext.base.skipcache cimport (
     leave_versions,
     pass_end,
     pass_entry,
+    pass_over,
     watch_begin,
     watch_end,
 )
 from nokv._ext.read.rangetombstones cimport unwrap, use_skip_cache
-from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer
+from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer, merge_leader, merge_resume
 from nokv._ext.memtable.memtable cimport MemTable
+from nokv._ext.memtable.skiplist cimport pass_deletes
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 from nokv._ext.sst.residency cimport read_clock
@@ -100,7 +103,9 @@ cdef Py_ssize_t CHUNK_FIRST = 32
 cdef Py_ssize_t CHUNK_MAX = 256
 cdef size_t CHUNK_BYTES_MAX = 32 << 10  # a chunk also ends when its values have this size, so that they stay in the CPU's cache
 cdef uint64_t SORT_WITH_GIL_MAX = 100   # with more unsorted keys than this, other threads may run while the memtable is sorted
+cdef size_t DELETES_STRIDE = 32         # a memtable passes this many deletes between two searches of the skip cache
 _KNOBS = {
+    "DELETES_STRIDE": <size_t>&DELETES_STRIDE,
     "CHUNK_FIRST": <size_t>&CHUNK_FIRST,
     "CHUNK_MAX": <size_t>&CHUNK_MAX,
     "CHUNK_BYTES_MAX": <size_t>&CHUNK_BYTES_MAX,
@@ -494,13 +499,50 @@ cdef class Scan:
             watch_end(self.watched_cache, &self.watch)
             self.watched_cache = NULL
 
-    cdef inline bint _note_skipped(self, Cursor* c, bint backward) except -1:
+    cdef inline bint _note_skipped(self, Cursor* c, bint backward, bint includes_key) except -1:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
         if self.is_inline:
             spend(ENTRY_COST)
         if not self.is_skipping:
             self._begin_skipping()
-        return pass_entry(&self.walker.passage, c, self.count, backward)
+        return pass_entry(&self.walker.passage, c, self.count, backward, includes_key)
+
+    cdef bint _note_deleted(self, Cursor* c, bint backward) except -1:
+        """Like `_note_skipped`, after a key without a value. If a memtable has deletes here, it passes them in a loop of its own."""
+        cdef Passage* passage = &self.walker.passage
+        cdef size_t most = LOOKUP_STEPS, count = self._pass_deletes(c, most, backward)
+        if count == 0:
+            return self._note_skipped(c, backward, includes_key=True)
+        if not self.is_skipping:
+            self._begin_skipping()
+        if count < most:
+            return True
+        # After each stride, tell the skip cache how far the run has come, and jump if the cache knows the rest.
+        while c.valid and not pass_over(passage, c, self.count, backward, includes_key=True):
+            if count < most or not self._is_within(c.key, backward):
+                break
+            most = DELETES_STRIDE
+            count = self._pass_deletes(c, most, backward)
+            passage.walked += count
+        return True
+
+    cdef inline bint _is_within(self, Slice key, bint backward) noexcept:
+        """Return True unless an internal key lies beyond the bound at which the scan ends."""
+        if backward:
+            return compare_bytes(key.data, key.size - TRAILER_SIZE, self.lower, self.lower_size) >= 0
+        return self.upper_size == 0 or compare_bytes(key.data, key.size - TRAILER_SIZE, self.upper, self.upper_size) < 0
+
+    cdef inline Py_ssize_t _pass_deletes(self, Cursor* c, size_t most, bint backward) except -1:
+        """Pass up to `most` deleted keys that only the memtable under the cursor has, and return their number."""
+        cdef Slice rival
+        cdef Cursor* leader = merge_leader(c, &rival)
+        cdef size_t count = pass_deletes(leader, self.sequence, rival, most, backward)
+        if count:
+            merge_resume(c)
+            self.walker.passage.passed += count
+            if self.is_inline:
+                spend(count * ENTRY_COST)
+        return count
 
     cdef int _start(self) except -1:
         """Take a cursor, and move it to the first entry of the scan."""
@@ -758,7 +800,7 @@ cdef class Scan:
                     else:
                         item = None if kind_of(trailer) == KIND_DELETE else self._item(c, size, kind_of(trailer))
                     if item is None:
-                        if not self._note_skipped(c, backward=False):
+                        if not self._note_deleted(c, backward=False):
                             c.ops.next(c)
                         continue
                     self._written_at = sequence_of(trailer)
@@ -769,7 +811,7 @@ cdef class Scan:
                     if last != self.last:
                         self._copy_last_key(last, last_size)
                     return 0
-            elif self._note_skipped(c, backward=False):
+            elif self._note_skipped(c, backward=False, includes_key=False):
                 continue
             c.ops.next(c)
         self.exhausted = True
@@ -828,7 +870,7 @@ cdef class Scan:
             if candidate is not None:
                 self._append(candidate)
             elif c.valid:
-                self._note_skipped(c, backward=True)
+                self._note_deleted(c, backward=True)
         self.exhausted = True
         return 0
 

@@ -32,6 +32,7 @@ ENGINE: Table = {
     "_ext.read.scan.CHUNK_BYTES_MAX": (1, 100),
     "_ext.read.scan.CHUNK_FIRST": (1, 2),
     "_ext.read.scan.CHUNK_MAX": (1, 3),
+    "_ext.read.scan.DELETES_STRIDE": (1, 3),
     "_ext.read.scan.SORT_WITH_GIL_MAX": (0,),
     "_ext.read.view.KEY_KEPT_MAX": (0,),
     "_ext.sst.blockcache.ADMIT_EVERY": (1, 1000),

@@ -135,6 +135,49 @@ def test_a_thousand_keys_that_have_moved_as_in_an_index(db: nokv.DB, reverse: bo
     assert passed(db, lambda db: list(db.scan(reverse=reverse))) <= owners * moves / 5
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("flushed", [False, True])
+def test_a_known_run_is_found_at_the_first_look(db: nokv.DB, reverse: bool, flushed: bool) -> None:
+    owners, moves = 20, 24
+    db.delete_many(job(owner) + b":%02d" % time for owner in range(owners) for time in range(moves))
+    db.put_many({job(owner) + b":%02d" % moves: b"" for owner in range(owners)})
+    if flushed:
+        db.flush()
+    assert passed(db, lambda db: list(db.scan(reverse=reverse))) <= owners * (8 if flushed else 5)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_does_not_follow_deletes_far_beyond_its_bounds(db: nokv.DB, reverse: bool) -> None:
+    worked_off(db)
+    assert list(db.scan(job(1500), job(1510), reverse=reverse)) == []
+    assert db.passed <= A_FEW
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("every", [1, 2, 5, 6, 37, 38, 100])
+def test_deletes_in_memory_hide_their_own_keys_of_a_table_and_no_others(db: nokv.DB, reverse: bool, every: int) -> None:
+    stored = {job(number): b"stored" for number in range(0, 400, every)}
+    db.put_many(stored)
+    db.flush()
+    kept = dict(list(stored.items())[::2])
+    db.put_many({job(number): b"early" for number in range(0, 400, 7) if job(number) not in kept})
+    before = list(db.scan(reverse=reverse))
+    with db.snapshot() as snapshot:
+        db.delete_many(job(number) for number in range(400) if job(number) not in kept)
+        for _ in range(2):  # The second round jumps over the runs that the first has found.
+            assert list(db.scan(reverse=reverse)) == sorted(kept.items(), reverse=reverse)
+            assert list(snapshot.scan(reverse=reverse)) == before
+
+
+def test_a_repeated_seek_finds_keys_that_were_put_since(db: nokv.DB) -> None:
+    """The memtable remembers where a seek has ended, which is wrong as soon as a key is put before that place."""
+    db.put_many({job(number * 10): b"" for number in range(1000)})
+    for last_digit in range(9, 0, -1):
+        for number in range(0, 10_000, 500):
+            assert next(db.scan(job(number + 1), values=False)) == job(number + last_digit + 1)
+            db.put(job(number + last_digit), b"")
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("order", ["queue", "stack", "by priority"])
 def test_a_worker_pays_for_its_own_jobs_only(db: nokv.DB, order: str) -> None:
