@@ -18,6 +18,9 @@
 #define NOKV_LZ77_H
 
 #include "lz4.h"
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 enum {
     NOKV_LZ77_TOKEN = 3,                /* the sizes of the two forms, in bytes */
@@ -86,6 +89,32 @@ static inline int nokv_lz77_put(nokv_lz77_writer *w, const uint8_t *literals, co
     return 1;
 }
 
+/* Like nokv_lz4_alike. The length of a match is hard to predict, so most are measured without a branch that depends on it. */
+static inline size_t nokv_lz77_alike(const uint8_t *at, const uint8_t *from, const uint8_t *end) {
+#ifdef __SSE2__
+    if (end - at >= 32) {
+        const __m128i *a = (const __m128i *)at, *b = (const __m128i *)from;
+        uint32_t low = (uint32_t)_mm_movemask_epi8(_mm_cmpeq_epi8(_mm_loadu_si128(a), _mm_loadu_si128(b)));
+        uint32_t high = (uint32_t)_mm_movemask_epi8(_mm_cmpeq_epi8(_mm_loadu_si128(a + 1), _mm_loadu_si128(b + 1)));
+        uint32_t differing = ~(low | high << 16);       /* one bit for each byte */
+        return differing ? (size_t)__builtin_ctz(differing) : 32 + nokv_lz4_alike(at + 32, from + 32, end);
+    }
+#endif
+    return nokv_lz4_alike(at, from, end);
+}
+
+/* Return how many bytes before `at` equal those before `from`, up to `most`. The input begins at `source`. */
+static inline size_t nokv_lz77_alike_before(const uint8_t *at, const uint8_t *from, const uint8_t *source, size_t most) {
+    size_t count = 0;
+    if (from - source >= 8) {           /* up to seven bytes are counted without a branch */
+        count = (size_t)__builtin_clzll((nokv_lz4_load(at - 8) ^ nokv_lz4_load(from - 8)) | 1) / 8;
+        count = count < most ? count : most;
+        if (count < 7) return count;
+    }
+    while (count < most && from - count > source && *(at - count - 1) == *(from - count - 1)) count++;
+    return count;
+}
+
 /* Compress `source` into `target` and return the size. Return 0 if the input is empty or the result exceeds `room`.
  *
  * Decoding takes time for each token, so a match has at least 7 bytes, or 6 in data that has few longer ones. */
@@ -118,7 +147,7 @@ static size_t nokv_lz77_compress(const uint8_t *source, size_t size, uint8_t *ta
          *     One unsigned comparison tests both ends, because `distance - 16` wraps around to a huge number below 16.
          * The third test also sets `length`, so an accepted candidate has always been measured. */
         if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored ||
-            ((length = nokv_lz4_alike(at, from, end)) < NOKV_LZ77_SLOW_LENGTH_MIN && distance - 16 > NOKV_LZ77_NEAR_MAX - 16)) {
+            ((length = nokv_lz77_alike(at, from, end)) < NOKV_LZ77_SLOW_LENGTH_MIN && distance - 16 > NOKV_LZ77_NEAR_MAX - 16)) {
             size_t step = 1 + (misses++ >> 6);      /* one byte longer per 64 misses in a row, in data that does not compress */
             if (step > (size_t)(last_start - at)) break;
             at += step;
@@ -127,7 +156,8 @@ static size_t nokv_lz77_compress(const uint8_t *source, size_t size, uint8_t *ta
         misses = 0;
 
         /* 3. Extend the match backward over bytes that would otherwise be literals, and write it. */
-        while (at > done && from > source && at[-1] == from[-1]) at--, from--, length++;
+        size_t before = nokv_lz77_alike_before(at, from, source, (size_t)(at - done));
+        at -= before, length += before;
         if (!nokv_lz77_put(&w, done, end, (size_t)(at - done), length, distance)) return 0;
         done = at + length;
 

@@ -31,8 +31,9 @@ enum {
     NOKV_COPY_MIN = 5,
     NOKV_LONG_COPY = 0xFF,
     NOKV_BUCKET_BITS = 15,              /* the packer finds symbols by a hash of this many bits */
+    NOKV_MARK_BITS = 17,                /* after it has tested one of this many */
     NOKV_BUCKET_SYMBOLS_MAX = 24,       /* limits the encoder's work at one position */
-    NOKV_RECENT_BITS = 12               /* and earlier bytes of the same value by one of this many */
+    NOKV_RECENT_BITS = 12               /* the packer finds earlier bytes of the same value by a hash of this many bits */
 };
 
 typedef struct nokv_symbol {
@@ -52,6 +53,8 @@ typedef struct nokv_packer {
     uint32_t base;                      /* entries of `recent` below this belong to earlier values */
     uint32_t recent[1 << NOKV_RECENT_BITS];         /* by the hash of four bytes: base + where they were last seen */
     uint16_t first[(1 << NOKV_BUCKET_BITS) + 1];    /* by the hash of four bytes: the first symbol to try */
+    /* One bit for each finer hash of four bytes, set if a symbol begins so. Unlike `first`, this fits into the fastest cache. */
+    uint64_t marks[(1 << NOKV_MARK_BITS) / 64];
 } nokv_packer;
 
 static inline uint64_t nokv_little64(const uint8_t* p) {
@@ -66,6 +69,7 @@ static inline uint64_t nokv_little64(const uint8_t* p) {
 /* Knuth's multiplicative hash of the first four bytes. Only its high bits are well mixed. */
 static inline uint32_t nokv_hash_of_four(const uint8_t* p) { return (uint32_t)nokv_little64(p) * 2654435761u; }
 static inline uint32_t nokv_bucket(const uint8_t* p) { return nokv_hash_of_four(p) >> (32 - NOKV_BUCKET_BITS); }
+static inline uint32_t nokv_mark(const uint8_t* p) { return nokv_hash_of_four(p) >> (32 - NOKV_MARK_BITS); }
 
 /* Return the length of the common prefix of a and b, at most `most`. Up to 8 more bytes of both are read. */
 static inline size_t nokv_common_prefix(const uint8_t* a, const uint8_t* b, size_t most) {
@@ -178,7 +182,12 @@ static void nokv_packer_start(nokv_packer* packer, const nokv_symbols* symbols) 
     memset(packer->recent, 0, sizeof packer->recent);
     if (packer->symbols == NULL) return;
     memset(packer->first, 0, sizeof packer->first);
-    for (uint32_t i = 0; i < symbols->count; i++) packer->first[nokv_bucket(symbols->items[i].bytes) + 1]++;
+    memset(packer->marks, 0, sizeof packer->marks);
+    for (uint32_t i = 0; i < symbols->count; i++) {
+        uint32_t mark = nokv_mark(symbols->items[i].bytes);
+        packer->marks[mark / 64] |= (uint64_t)1 << mark % 64;
+        packer->first[nokv_bucket(symbols->items[i].bytes) + 1]++;
+    }
     for (uint32_t i = 0; i < 1 << NOKV_BUCKET_BITS; i++) packer->first[i + 1] += packer->first[i];
 }
 
@@ -193,7 +202,8 @@ static inline size_t nokv_find_symbol(const nokv_packer* packer, const uint8_t* 
 #undef NOKV_ONES
     };
     uint64_t low = nokv_little64(at), high = nokv_little64(at + 8);
-    uint32_t bucket = nokv_bucket(at);
+    uint32_t bucket = nokv_bucket(at), mark = nokv_mark(at);
+    if (!(packer->marks[mark / 64] >> mark % 64 & 1)) return 0;
     for (uint32_t i = packer->first[bucket], end = packer->first[bucket + 1]; i < end; i++) {
         const nokv_symbol* symbol = &packer->symbols->items[i];
         const uint64_t* mask = masks[symbol->size];
@@ -306,6 +316,34 @@ static inline uint64_t nokv_string_hash(const uint8_t* p, size_t size) {
     return (hash ^ hash >> 32 ^ high ^ high >> 40) * 0xD6E8FEB86659FD93u;
 }
 
+/* List in `active` the positions whose strings have to be counted, and return their number. `counters` is scratch space for
+ * 2 ** bits numbers.
+ *
+ * Once a string of the maximum length has occurred NOKV_FREQUENT times, it is frequent and so are its prefixes. Its further
+ * positions would change no count, and would stay active longest, so they are left out. A counter has three bits here. Its other
+ * bits are a tag from the hash of the first string that has used it, so that another string is hardly ever mistaken for that. */
+static size_t nokv_list_positions(const uint8_t* sample, size_t size, uint8_t* longest, uint32_t* active, uint16_t* counters,
+                                  int bits) {
+    size_t count = 0;
+    memset(counters, 0, sizeof *counters << bits);
+    for (size_t at = 0; at < size; at++) {
+        unsigned earlier = 0;           /* the occurrences so far, or a larger number if the counter is another string's */
+        if (longest[at] == NOKV_SYMBOL_MAX) {
+            uint64_t hash = nokv_string_hash(sample + at, NOKV_SYMBOL_MAX);
+            uint16_t* counter = &counters[hash >> (64 - bits)];
+            unsigned tag = (hash >> 24) & 0xFFF8, state = *counter | (tag & -(unsigned)(*counter == 0));
+            earlier = state ^ tag;
+            *counter = (uint16_t)(state + (earlier < NOKV_FREQUENT));
+        } else if (longest[at] < NOKV_SYMBOL_MIN) {
+            longest[at] = 0;
+            continue;
+        }
+        active[count] = (uint32_t)at;
+        count += earlier != NOKV_FREQUENT;
+    }
+    return count;
+}
+
 /* Set longest[i] to the length of the longest frequent string at position i, or 0. On entry it is the length that fits
  * into the value. A string can only be frequent if its prefix is, so each pass looks at fewer positions.
  *
@@ -317,10 +355,7 @@ static int nokv_find_frequent(const uint8_t* sample, size_t size, uint8_t* longe
     uint8_t* counters = (uint8_t*)malloc((size_t)1 << bits);
     uint32_t* active = (uint32_t*)malloc(size * sizeof *active + 1);
     int ok = counters != NULL && active != NULL;
-    for (size_t i = 0; ok && i < size; i++) {
-        if (longest[i] >= NOKV_SYMBOL_MIN) active[count++] = (uint32_t)i;
-        else longest[i] = 0;
-    }
+    if (ok) count = nokv_list_positions(sample, size, longest, active, (uint16_t*)counters, bits - 1);
     for (size_t length = NOKV_SYMBOL_MIN; count; length++) {
         size_t kept = 0;
         memset(counters, 0, (size_t)1 << bits);
