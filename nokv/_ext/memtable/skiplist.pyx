@@ -65,6 +65,7 @@ cdef enum:
     SCOUTS = 8                      # the number of stretches that are prefetched side by side
     SCOUTS_LEAD = 48                # the scouts stay this many nodes ahead of their cursor
     NEAR_BYTES = 1024               # the processor prefetches a node by itself if it follows within this distance
+    RADIX_BYTES_MAX = 128           # a radix sort looks at this much of the keys, which bounds its recursion
     INSERTION_RUN = 8               # the merge sort begins with runs of this length
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
@@ -451,20 +452,22 @@ cdef SortItem* _sort(SortItem* items, SortItem* spare, uint64_t count) noexcept 
         width *= 2
     return items
 
-cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count) noexcept nogil:
-    """Like `_sort`, but with a radix sort of the heads, which is faster for many items."""
-    cdef uint32_t counts[8][256]
+cdef struct Counts:                 # for a radix sort; all levels of the recursion share one
+    uint32_t counts[8][256]
+
+cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count, Counts* scratch) noexcept nogil:
+    """Sort by the heads alone, with a radix sort that uses `spare` as the second buffer. Return the buffer that has the result."""
     cdef uint64_t i, j, differing = 0
     cdef uint32_t total, bucket_size
     cdef int byte, digit
     cdef SortItem* sorted_items
 
     # 1. Count the values of each byte, and find the bits in which the heads differ.
-    memset(counts, 0, sizeof(counts))
+    memset(scratch, 0, sizeof(Counts))
     for i in range(count):
         differing |= items[i].head ^ items[0].head
         for byte in range(8):
-            counts[byte][(items[i].head >> (8 * byte)) & 255] += 1
+            scratch.counts[byte][(items[i].head >> (8 * byte)) & 255] += 1
 
     # 2. Distribute the items by each byte, least significant first. A byte that all heads share needs no pass.
     for byte in range(8):
@@ -472,30 +475,47 @@ cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count) n
             continue
         total = 0                       # each count becomes the index at which its bucket begins
         for digit in range(256):
-            bucket_size = counts[byte][digit]
-            counts[byte][digit] = total
+            bucket_size = scratch.counts[byte][digit]
+            scratch.counts[byte][digit] = total
             total += bucket_size
         for i in range(count):
             if i % YIELD_EVERY == 0:
                 nokv_pass()
             digit = (items[i].head >> (8 * byte)) & 255
-            spare[counts[byte][digit]] = items[i]
-            counts[byte][digit] += 1
+            spare[scratch.counts[byte][digit]] = items[i]
+            scratch.counts[byte][digit] += 1
         sorted_items = spare
         spare = items
         items = sorted_items
+    return items
 
-    # 3. Sort each run of equal heads by the whole keys.
-    i = 0
-    while i < count:
-        j = i + 1
-        while j < count and items[j].head == items[i].head:
-            j += 1
-        if j - i > 1:
-            sorted_items = _sort(items + i, spare + i, j - i)
-            if sorted_items != items + i:
-                memcpy(items + i, sorted_items, (j - i) * sizeof(SortItem))
-        i = j
+cdef SortItem* _sort_from(SortItem* items, SortItem* spare, uint64_t count, size_t start, Counts* scratch) noexcept nogil:
+    """Like `_sort`, for items whose heads begin at the byte `start` of their keys. It changes the heads.
+
+    Keys with equal heads, such as paths or the entries of an index, are sorted by their next eight bytes in the same way. That
+    visits each node once for each such step, where a comparison of whole keys visits two."""
+    cdef SortItem* run
+    cdef uint64_t first = 0, end, i
+    cdef Node* node
+    if count < RADIX_MIN or start >= RADIX_BYTES_MAX:
+        return _sort(items, spare, count)
+    if _sort_by_head(items, spare, count, scratch) == spare:
+        items, spare = spare, items
+    start += 8
+    while first < count:
+        end = first + 1
+        while end < count and items[end].head == items[first].head:
+            end += 1
+        if end - first > 1:
+            for i in range(first, end):
+                if i % YIELD_EVERY == YIELD_EVERY - 1:
+                    nokv_pass()
+                node = items[i].node
+                items[i].head = _head(node_key(node), node_key_size(node), start)
+            run = _sort_from(items + first, spare + first, end - first, start, scratch)
+            if run != items + first:
+                memcpy(items + first, run, (end - first) * sizeof(SortItem))
+        first = end
     return items
 
 cdef size_t _common_prefix(Node* a, Node* b, size_t most) noexcept nogil:
@@ -512,6 +532,7 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
     cdef size_t common
     cdef Node* node = latest
     cdef Node* first
+    cdef Counts scratch
     while i > 0:                        # in insertion order, which may be sorted already
         i -= 1
         if i % YIELD_EVERY == YIELD_EVERY - 1:
@@ -535,7 +556,7 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
             node = first
         items[i].head = _head(node_key(node), node_key_size(node), common)
         i += 1
-    return _sort_by_head(items, items + count, count) if count >= RADIX_MIN else _sort(items, items + count, count)
+    return _sort_from(items, items + count, count, common, &scratch)
 
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil:
     """Sort the `count` pending nodes from `latest` on and link them. `items` has room for twice as many."""

@@ -182,6 +182,17 @@ def test_a_flush_sorts_many_keys_of_any_shape(prefix: bytes) -> None:
     assert table.unlinked == 0 and [entry[0] for entry in table.walk(reverse=True)] == sorted(keys, reverse=True)
 
 
+def test_a_flush_sorts_keys_that_share_long_prefixes_in_groups() -> None:
+    """Zero bytes look like the padding of a short key, and the radix sort does not reach past the longest prefix."""
+    rng = random.Random(1)
+    stems = [b"", b"a" * 9, b"a" * 9 + bytes(20), b"b" * 40, b"b" * 200]
+    keys = {stem + bytes(rng.choices(b"\0\1\xff", k=rng.randrange(12))) for stem in stems for _ in range(1500)}
+    table = MemTable()
+    for sequence, key in enumerate(rng.sample(sorted(keys), len(keys)), 1):
+        table.insert(sequence, PUT, b"\0" + key, b"")
+    assert [entry[0][1:] for entry in table.walk(flush=True)] == sorted(keys)
+
+
 @pytest.mark.parametrize("ascending", [0, 1, 10, 200, 400, 1_000])
 def test_a_flush_takes_along_what_is_in_order_already(ascending: int) -> None:
     rng = random.Random(4)
