@@ -43,6 +43,7 @@ ARGUMENTS = {
     "large_directory": "--gb 0.02 --rounds 1 --seconds 0.3 --directory {scratch}",
     "ledger": "--size 0.1 --rounds 1",
     "local_cost": "--rounds 1 --seconds 0.5",
+    "more_data": "--scale 0.005 --rounds 1",
     "outage": "--records 200000 --part-size 16 --missed 200 --settle 2 --later 1 --steady 2",
     "promotion": "--records 30000",
     "rare_events": "--keys 1000 --wait 0.2 --handles shared",

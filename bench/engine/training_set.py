@@ -5,12 +5,15 @@
 
 A load writes the samples in the order of their keys, and ends when the store is synced and closed. A new read-only
 handle then gets each sample twice in random order, and scans them all. The page cache is warm. The stores take turns,
-and each figure is the median of the rounds.
+and each figure is the median of the rounds. Two more columns show what the machine allows: a load that only writes the
+values to a file and syncs it, and one that writes them to two files, as a log and a table need.
 """
 
 import argparse
 import contextlib
+import functools
 import itertools
+import os
 import random
 import statistics
 import tempfile
@@ -31,7 +34,9 @@ Rates = dict[str, float]
 SIZES = {"3 KB": 3072, "30 KB": 30_000, "150 KB": 150_000, "2 MB": 2_000_000}
 EMBEDDING_BYTES_MAX = 4096  # values up to this size all have the same length, and larger ones vary as images do
 BATCH_BYTES = 8_000_000
+WRITE_BYTES = 256 << 10
 STEPS = ("load", "bulk load", "first pass", "second pass", "scan")
+LIMITS = {"one write alone": 1, "two writes alone": 2}  # the number of files
 
 
 def load_nokv(path: str, batches: list[Rows]) -> None:
@@ -51,6 +56,16 @@ def load_lmdb(path: str, batches: list[Rows]) -> None:
             with env.begin(write=True) as txn:
                 txn.cursor().putmulti(batch)
         env.sync(True)
+
+
+def load_files(count: int, path: str, batches: list[Rows]) -> None:
+    """Write the values to each of `count` files, and sync the last one."""
+    with contextlib.ExitStack() as stack:
+        files = [stack.enter_context(open(f"{path}/{number}", "wb", WRITE_BYTES)) for number in range(count)]
+        for batch, file in itertools.product(batches, files):
+            file.writelines(value for _, value in batch)
+        files[-1].flush()
+        os.fsync(files[-1])
 
 
 @contextlib.contextmanager
@@ -100,9 +115,13 @@ def one_round(samples: Samples, directory: str | None) -> tuple[Rates, Rates]:
     with tempfile.TemporaryDirectory(dir=directory) as path:
         ours = {"load": samples.load(load_nokv, path)} | samples.read(read_nokv(path))
     with tempfile.TemporaryDirectory(dir=directory) as path:
-        theirs = dict.fromkeys(("load", "bulk load"), samples.load(load_lmdb, path)) | samples.read(read_lmdb(path))
+        loads = dict.fromkeys(("load", "bulk load", *LIMITS), samples.load(load_lmdb, path))
+        theirs = loads | samples.read(read_lmdb(path))
     with tempfile.TemporaryDirectory(dir=directory) as path:
         ours["bulk load"] = samples.load(load_nokv_in_bulk, path)
+    for name, count in LIMITS.items():
+        with tempfile.TemporaryDirectory(dir=directory) as path:
+            ours[name] = samples.load(functools.partial(load_files, count), path)
     return ours, theirs
 
 
@@ -113,13 +132,13 @@ def main() -> None:
     parser.add_argument("--directory", help="where the stores are made")
     parser.add_argument("--publish", action="store_true", help="update the manual")
     arguments = parser.parse_args()
-    ratios, rates = [], []
+    ratios, rates, columns = [], [], (*STEPS, *LIMITS)
     for name, size in SIZES.items():
         samples = Samples(size, arguments.mb)
         rounds = [one_round(samples, arguments.directory) for _ in range(arguments.rounds)]
-        ratios.append([name, *(f"{statistics.median(a[step] / b[step] for a, b in rounds):.2f}" for step in STEPS)])
-        rates.append([name, *(f"{statistics.median(a[step] for a, _ in rounds):,.0f}" for step in STEPS)])
-    tables = markdown(["NoKV's rate / LMDB's", *STEPS], ratios), markdown(["NoKV, MB/s", *STEPS], rates)
+        ratios.append([name, *(f"{statistics.median(a[step] / b[step] for a, b in rounds):.2f}" for step in columns)])
+        rates.append([name, *(f"{statistics.median(a[step] for a, _ in rounds):,.0f}" for step in columns)])
+    tables = markdown(["NoKV's rate / LMDB's", *columns], ratios), markdown(["NoKV, MB/s", *columns], rates)
     text = "\n\n".join([*tables, f"{machine()} Sets of {arguments.mb:,} MB, {arguments.rounds} rounds."])
     print(text)
     if arguments.publish:
