@@ -387,6 +387,7 @@ cdef class Summarizer:
     cdef readonly dict groups
     cdef Column field
     cdef dict by_bytes                  # (bytes, summary) by the stored bytes of a group, which saves making its objects
+    cdef bint counts_runs               # it only counts, by parts of sorted keys or entries, so a group has successive rows
     cdef list recent                    # some of those pairs, by a cheap hash of their bytes
 
     def __cinit__(self, FieldReader reader not None, Py_ssize_t group_count):
@@ -394,31 +395,40 @@ cdef class Summarizer:
             raise ValueError("a summary has the columns of its groups, and at most one more")
         self.reader, self.group_count, self.groups, self.by_bytes = reader, group_count, {}, {}
         self.field = reader.columns[group_count] if len(reader.columns) > group_count else None
+        self.counts_runs = self.field is None and all([(<Column>column).form == AS_PARTS for column in reader.columns])
         self.recent = [None] * (1 << RECENT_BITS if group_count else 1)
 
     def add(self, rows):
         """Add a list of rows, or a packed page (packed.pxd)."""
         cdef Span[COLUMNS_MAX] spans
-        cdef Span page, key, value
+        cdef Span page, key, value, run = Span(NULL, 0)
+        cdef Summary summary = None
         cdef Writer writer
         begin_writer(&writer)
         try:
             if type(rows) is not bytes:
                 for row in <list?>rows:
-                    if not self.added(row, key, value, spans, &writer):
+                    if self.added(row, key, value, spans, &writer) is None:
                         self.add_unusual(row)
                 return
             page = span_of(rows)
             while unpack_row(&page, &key, &value):
-                if not self.added(PACKED, key, value, spans, &writer):
+                if run.start != NULL and key.size >= run.size and memcmp(key.start, run.start, run.size) == 0:
+                    summary.count += 1
+                    continue
+                summary, run.start = self.added(PACKED, key, value, spans, &writer), NULL
+                if summary is None:
                     self.add_unusual(key.start[:key.size] if value.start == NULL else (key.start[:key.size], value.start[:value.size]))
+                elif self.counts_runs and value.start == NULL:
+                    run = beginning_with(key, spans, self.group_count)
             if page.size:
                 raise ValueError("a packed page ends inside a row")
         finally:
             end_writer(&writer)
 
-    cdef bint added(self, object row, Span key, Span value, Span* spans, Writer* writer) except -1:
-        """Add a row, or if that is PACKED the one with this key and value. Return False if the fallback has to read it."""
+    cdef Summary added(self, object row, Span key, Span value, Span* spans, Writer* writer):
+        """Add a row, or if that is PACKED the one with this key and value. Return its summary, or None if the fallback has
+        to read it."""
         cdef Column field = self.field
         cdef Summary summary
         cdef Span span
@@ -426,7 +436,7 @@ cdef class Summarizer:
         cdef double real = 0
         cdef bint is_integer = False, is_real = False
         if self.reader.only_falls_back:
-            return False
+            return None
         item = None
         try:
             if row is not PACKED:
@@ -449,14 +459,14 @@ cdef class Summarizer:
         except ValueError:
             if self.reader.fallback is None:
                 raise
-            return False
+            return None
         if is_integer:
             summary.add_integer(number)
         elif is_real:
             summary.add_real(real)
         else:
             summary.add(item)
-        return True
+        return summary
 
     cdef int add_unusual(self, object row) except -1:
         items = self.reader.fallback(row)
@@ -489,6 +499,14 @@ cdef class Summarizer:
         if summary is None:
             summary = self.groups[group] = Summary.__new__(Summary)
         return summary
+
+
+cdef inline Span beginning_with(Span row, Span* spans, Py_ssize_t count) noexcept:
+    """Return the shortest beginning of a key or an entry that has these parts of it."""
+    cdef Py_ssize_t at, size = 0
+    for at in range(count):
+        size = max(size, spans[at].start + spans[at].size - row.start)
+    return Span(row.start, size)
 
 
 cdef inline uint64_t cheap_hash(Span span) noexcept:
