@@ -100,7 +100,7 @@ class Nokv:
             orders[key] = orders[key]
 
     async def async_scan(self, prefix: bytes) -> list[Pair]:
-        return [pair async for pair in self._aio.scan(prefix=prefix)]
+        return await self._aio.scan(prefix=prefix)
 
     def close(self) -> None:
         self._loop.run_until_complete(self._aio.close())

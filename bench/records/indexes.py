@@ -22,7 +22,9 @@ from bench.harness.contest import Contest, Step
 from bench.harness.manual import markdown
 from bench.harness.sqlite import Sqlite
 
-PUBLISHED_RECORDS = 10_000
+SMALL_RECORDS, LARGE_RECORDS = 10_000, 3_000_000
+LARGE_COLUMNS = [("dataclass", "plain", "blocking"), ("pydantic", "shared", "asyncio")]
+"""A large column takes minutes, so the manual has only these two, which differ in everything."""
 CALLS, BATCH, PAGE = 2000, 1000, 20
 RECORDS_PER_PROJECT = 1000
 FIELDS = {"id": int, "project": str, "status": str, "assignee": int, "email": str, "title": str, "labels": list[str]}
@@ -207,17 +209,19 @@ def program(kind: Any, total: int, store: NokvTracker | SqliteTracker) -> Iterat
 
 def main() -> None:
     parser = contest.command_line(__doc__, rounds=3)
-    parser.add_argument("--records", type=int, default=PUBLISHED_RECORDS, help="the number of records in each family")
+    parser.add_argument("--records", type=int, default=SMALL_RECORDS, help="the number of records in each family")
     choices = {"classes": list(CLASSES), "directories": ["plain", "shared"], "calls": ["blocking", "asyncio"]}
     for name, values in choices.items():
         parser.add_argument(f"--{name}", nargs="+", choices=values, default=values, help="measure only these")
     arguments = parser.parse_args()
-    if arguments.publish and arguments.records != PUBLISHED_RECORDS:
-        parser.error(f"the manual has a table only for {PUBLISHED_RECORDS} records")
+    if arguments.publish and arguments.records not in (SMALL_RECORDS, LARGE_RECORDS):
+        parser.error(f"the manual has tables only for {SMALL_RECORDS} and {LARGE_RECORDS} records")
+    is_large = arguments.publish and arguments.records == LARGE_RECORDS
+    chosen = itertools.product(arguments.classes, arguments.directories, arguments.calls)
 
     columns = {}
     with asyncio.Runner() as runner:
-        for name, directory, calls in itertools.product(arguments.classes, arguments.directories, arguments.calls):
+        for name, directory, calls in LARGE_COLUMNS if is_large else chosen:
             found = Contest(["NoKV", "SQLite"], processor_time=arguments.processor_time)
             kind = CLASSES[name]
             ours = partial(NokvTracker, kind, runner if calls == "asyncio" else None, shared=directory == "shared")
@@ -226,7 +230,7 @@ def main() -> None:
             columns[f"{name}, {directory}, {calls}"] = found.ratios()
     rows = [[step, *(f"{ratios[step]:.2f}" for ratios in columns.values())] for step in found.ratios()]
     table = found.table() if len(columns) == 1 else markdown(["NoKV's rate over SQLite's", *columns], rows)
-    contest.report(table, "indexes", arguments)
+    contest.report(table, "indexes-large" if is_large else "indexes", arguments)
 
 
 if __name__ == "__main__":
