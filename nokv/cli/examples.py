@@ -50,7 +50,7 @@ EXAMPLES = {
     "check:check": ["check --db data", "check --family issues --db c"],
     "repair:repair": ["repair --db data"],
     "check_history:check_history": ["check-history history.jsonl --model register"],
-    "transfer:import_": ["import people.csv --db data", "import cars.json --key-column Name --number-rows --db data"],
+    "command:import_": ["import people.csv --db data", "import cars.json --key-column Name --number-rows --db data"],
     "export:export": ["export people.csv --db data"],
     "backup:digest": ["digest --db c"],
     "backup:create": ["backup create backups --db data"],
