@@ -5,14 +5,16 @@ a share of the time that it would otherwise wait later in one piece. RocksDB's d
 If a flush takes longer than estimated, the writer continues past the memtable's size, with ever longer pauses and
 ever smaller slices.
 
-A pause takes a hundred times as long as a put. Slices are therefore made large enough that fewer than one put in a
-thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
+A pause takes a hundred times as long as a put. Slices are therefore made large enough that far fewer than one put in a
+thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`. That leaves room in the slowest thousandth for
+the puts that begin a log segment, hand over the GIL or take a page fault.
 
 In all functions, `capacity` is the size at which a memtable is full. The *overshoot* is what it grows beyond that.
 """
 
 SLICES = 96  # per memtable, unless `slice_bytes` joins or divides them
-RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
+RARE_WRITES = 3000  # the single writes between two pauses, if their size allows it
+RARE_SLICES_MAX = 16  # the ordinary slices that may be joined for that
 RARE_FROM_WRITES = 1000  # pauses count as rare, beyond the 99.9th percentile, if this many writes lie between two
 RARE_WRITES_MIN = 600  # at the slowest pace; writes that are not paced at all make up for it
 RARE_PAUSE_S = 0.012  # the longest pause that is accepted for making pauses rare
@@ -53,7 +55,7 @@ def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -
     # At a very slow pace, an ordinary slice would cause a long pause. Divide it, unless such pauses would be rare.
     if least * pause_s_per_byte > RARE_PAUSE_S and least < RARE_FROM_WRITES * write_bytes:
         return max(int(RARE_PAUSE_S / pause_s_per_byte), 1)
-    wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
+    wanted = min(RARE_WRITES * write_bytes, RARE_SLICES_MAX * least)
     # If the pauses cannot be rare, they should be short. They cannot if the largest slice holds too few writes, or if
     # the pause after even RARE_WRITES_MIN writes would be too long.
     if wanted < RARE_FROM_WRITES * write_bytes or RARE_WRITES_MIN * write_bytes * pause_s_per_byte > RARE_PAUSE_S:

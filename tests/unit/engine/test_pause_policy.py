@@ -245,9 +245,10 @@ def test_a_pausing_writer_does_not_keep_the_inputs_of_a_compaction(paced):
 @pytest.mark.parametrize(
     ("write_bytes", "pause_s_per_write", "writes"),
     [
-        (100, 1e-6, 2184),  # the smallest slice holds enough of them
-        (1100, 0, 1800),
-        (1100, 5e-6, 1800),
+        (50, 1e-6, 4369),  # the smallest slice holds enough of them
+        (1100, 0, 3000),
+        (1100, 3e-6, 3000),
+        (3000, 3e-6, 1165),  # the memtable limits the slice
         (1100, 16e-6, 750),  # the pause limits the slice
         (1100, 50e-6, 198),  # rare pauses would be too long
         (10_000, 5e-6, 21),  # or would need too much of the memtable
