@@ -45,8 +45,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import nokv
 from nokv._ext.base.batch import StaleBatch, WriteBatch
-from nokv._ext.base.budget import refuse_inline
-from nokv._ext.base.scopes import Held, Outside, check_write
+from nokv._ext.base.scopes import Outside, check_write
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core, coarse_ns
 from nokv._ext.db.transaction import run
@@ -57,7 +56,7 @@ from nokv.api.declare_method import blocking_declare
 from nokv.api.hidden import RECORDS_FAMILY, check_not_hidden, ranges_of
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
-from nokv.engine.claims import Claims, TaskWrite
+from nokv.engine.claims import Claims
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.encodings import Notebook
@@ -87,6 +86,7 @@ if TYPE_CHECKING:
     from nokv.engine.background.compactor import Merge
     from nokv.engine.copies import Ticket
     from nokv.engine.parts import Background
+    from nokv.engine.reader import ReadOnlyPort
     from nokv.engine.sst.external import CheckedTable, ExportedFile
     from nokv.engine.tree.ingest import FamilyRanges
     from nokv.engine.tree.size_estimates import Piece
@@ -217,13 +217,13 @@ class DB(Core, DirectoryMapping):
         self._close_finished = False  # True once a close has released the directory's lock
 
         if read_only:
-            from nokv.engine.reader import Borrower, Reader, Refusal
+            from nokv.engine.reader import Borrower, Reader, ReadOnlyPort
 
             if lender is None:
                 self._parts: Parts = Reader(self, self._access, files=files, clock=clock, lsm_options=lsm_options)
             else:
                 self._parts = Borrower(self, self._access, lender, cast(Reader, lender._parts))
-            self._port = Refusal(self._access)
+            self._port = ReadOnlyPort(self._access)
         else:
             from nokv.engine.parts import Background
 
@@ -383,7 +383,7 @@ class DB(Core, DirectoryMapping):
     def _write_if(self, batch: WriteBatch, check: Callable[[], None], sync: bool | None) -> None:
         """Make one attempt of `write_if`. Raise StaleBatch if the batch has not been held to the declarations."""
         writer = self._writable().writer
-        self._admit(batch)
+        writer.admit(self, batch)
         if writer.is_nested():  # a nested write cannot keep other writers out, so `check` may be called again
             writer.commit(self, batch, check)
         else:
@@ -395,26 +395,9 @@ class DB(Core, DirectoryMapping):
     def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
         """Like `write_if`, but `check` may be called more than once. Transactions commit with this."""
         writer = self._writable().writer
-        self._admit(batch)
+        writer.admit(self, batch)
         writer.commit(self, batch, check)
         writer.logged(self, sync)
-
-    def _write_kept(self, batch: WriteBatch, sync: bool | None, log: bool) -> None:
-        """Write a batch that the compiled code has refused, because it has not been held to the declarations."""
-        from nokv._ext.db import keeping
-
-        try:
-            keeping.write(self, batch, sync, log)
-        except Held:
-            if (call := TaskWrite.current(self)) is not None:
-                call.batch = batch  # Its task may write this later, when the derived entries are out of date.
-            raise
-
-    def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
-        """Wait for the transactions with priority that `batch` would defeat. See `Claims.admit`."""
-        if self._claims.is_empty or self._writable().writer.is_nested():  # a nested write must not wait
-            return arrival
-        return self._claims.admit(self, batch, arrival)
 
     @property
     def _stored_sequence(self) -> int:
@@ -887,27 +870,10 @@ class DB(Core, DirectoryMapping):
         """Make the first read after FOLLOW_NS catch up with the writer."""
         self._follow_due_ns = coarse_ns() + FOLLOW_NS
 
-    def _is_follow_due(self) -> bool:
-        return bool(self._follow_due_ns) and coarse_ns() >= self._follow_due_ns and not self.closed
-
     def _follow(self) -> None:
-        """Catch up if this handle follows the writer, and that is due. After an error, the next read tries again."""
-        # A signal handler or a finalizer that has interrupted a refresh reads the state before it.
-        if not self._is_follow_due() or is_held(self._access.manifest):
-            return
-        refuse_inline()
-        try:
-            with self._access.following:
-                if self._is_follow_due():  # unless another thread has just done it
-                    self._catch_up_with_writer()
-        except NoKVError:
-            if self.closed or not self._is_destroyed():
-                raise
-            if os.path.exists(f"{self._absolute_path}/{CURRENT}"):
-                from nokv.engine.reader import replaced_error
-
-                raise replaced_error(self.path) from None
-            self._start_following()  # No write can be missed, and the mapped files stay readable.
+        """Catch up if this handle follows the writer, and that is due."""
+        if self._follow_due_ns:
+            cast("ReadOnlyPort", self._port).follow(self)
 
     def _is_destroyed(self) -> bool:
         """Return True if the database has been removed. One whose files cannot be reached may still be written."""

@@ -286,11 +286,6 @@ class Family(compiled.Family, DirectoryMapping):
         self._home = getattr(db, "_home", None)
         self._follow_due_ns = getattr(db, "_follow_due_ns", 0)
 
-    def _follow(self) -> None:
-        """Let a read-only database catch up. The compiled reads call this when `_follow_due_ns` has come."""
-        self._db._follow()
-        self._follow_due_ns = self._db._follow_due_ns
-
     def delete_range(
         self,
         start: Buffer | None = None,

@@ -7,8 +7,9 @@ batches. Each refresh shows a state that is at least as new as the previous one.
 because mapped files stay readable after the writer removes them.
 
 A handle *follows* the writer: a read begins with a refresh if the last one is older than a few milliseconds
-(`DB._follow`). Other reads only look at a coarse clock. A thread would spare them that, but would wake idle processes,
-and be lost in a fork. Tools that need one state throughout use `open_frozen`, which refreshes only when it is told to.
+(`ReadOnlyPort.follow`). Other reads only look at a coarse clock. A thread would spare them that, but would wake idle
+processes, and be lost in a fork. Tools that need one state throughout use `open_frozen`, which refreshes only when it
+is told to.
 
 The order matters. The writer frees a log segment only after the manifest says that its content is in tables, so reading
 the log first misses nothing. If the writer removes a table or a segment between its being listed and being opened, the
@@ -21,16 +22,19 @@ tables is correct as long as no sequence is missing inside it. Otherwise, after 
 read again.
 """
 
+import os
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from nokv._ext.base.budget import refuse_inline
 from nokv._ext.db.apply import WritableStore
+from nokv._ext.db.db import coarse_ns
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import Store, View
 from nokv._ext.sst.table import Table
-from nokv.engine.access import Access
+from nokv.engine.access import Access, is_held
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.manifest.log import CURRENT, DecodedPrefix, read_current
@@ -88,14 +92,38 @@ class _SnapshotStore(Store):
         self._store = store  # stays open as long as a snapshot of it exists
 
 
-class Refusal:
-    """The WritePort of a read-only database. Every write asks for room first, and is refused there."""
+class ReadOnlyPort:
+    """The port of a read-only database. Every write is refused here, and reads come here to catch up."""
 
     def __init__(self, access: Access) -> None:
         self._access = access
 
     def make_room(self, store: WritableStore, _size: int, _deletes: bool) -> None:
         self._access.check_writable(store)
+
+    def write_kept(self, store: WritableStore, *_arguments: object) -> None:
+        self._access.check_writable(store)
+
+    def follow(self, db: Any) -> None:
+        """Catch up with the writer if that is due. After an error, the next read tries again."""
+        # A signal handler or a finalizer that has interrupted a refresh reads the state before it.
+        if not _is_follow_due(db) or is_held(self._access.manifest):
+            return
+        refuse_inline()
+        try:
+            with self._access.following:
+                if _is_follow_due(db):  # unless another thread has just done it
+                    db._catch_up_with_writer()
+        except NoKVError:
+            if db.closed or not db._is_destroyed():
+                raise
+            if os.path.exists(f"{db._absolute_path}/{CURRENT}"):
+                raise replaced_error(db.path) from None
+            db._start_following()  # No write can be missed, and the mapped files stay readable.
+
+
+def _is_follow_due(db: Any) -> bool:
+    return bool(db._follow_due_ns) and coarse_ns() >= db._follow_due_ns and not db.closed
 
 
 class LiveManifest:

@@ -252,7 +252,7 @@ cpdef list written_ranges(WriteBatch batch):
 
 # -- the claims of plain directories ----------------------------------------------------------------------------------
 def announce_claims(handle, uint64_t version):
-    """Make the writes to a plain directory call its `_admit` until `version` is 0. The caller's scope is open meanwhile."""
+    """Make the writes to a plain directory call its port's `admit` until `version` is 0. The caller's scope is open meanwhile."""
     if version:
         versions[id(handle)] = version
     else:

@@ -576,7 +576,7 @@ cdef class WritableStore(Store):
                     break
                 if open_scopes[0] and claims_version(self) not in (0, admitted):
                     admitted = claims_version(self)
-                    rank = self._admit(batch, rank)
+                    rank = self._port.admit(self, batch, rank)
                     continue
                 if self._state != STATE_OPEN:
                     self.check_open()
@@ -602,7 +602,7 @@ cdef class WritableStore(Store):
         finally:
             batch.frozen = False
         if is_unkept:
-            self._write_kept(batch, sync, log)
+            self._port.write_kept(self, batch, sync, log)
         elif logged:
             writer = self._wal.active
             if writer is not None and writer.end > self._wal.soft_limit:

@@ -45,14 +45,14 @@ cdef class Core(WritableStore):
             if value is not False:
                 return default if value is None else value
         lock_now()
-        follow(self, self._follow_due_ns)
+        follow(self, &self._follow_due_ns)
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         return self.read(0, key, self.sequence, default, 0)
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        follow(self, self._follow_due_ns)
+        follow(self, &self._follow_due_ns)
         cdef uint64_t now_ms = self.view_time()     # this may let a writer run, so do it before reading the sequence
         return self.read_many(0, keys, self.sequence, now_ms)
 
@@ -110,7 +110,7 @@ cdef class Core(WritableStore):
         `after` continues behind that key, such as the last one of a page."""
         if after is not None:
             start, end = range_after(start, end, after, reverse)
-        follow(self, self._follow_due_ns)
+        follow(self, &self._follow_due_ns)
         cdef uint64_t now_ms = self.view_time()
         return new_scan(self, 0, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
 
@@ -118,5 +118,5 @@ cdef class Core(WritableStore):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""
         from nokv._ext.read.iterator import Iterator         # it walks this module's views
 
-        follow(self, self._follow_due_ns)
+        follow(self, &self._follow_due_ns)
         return Iterator(self, 0, None, self.view_time(), start, end, prefix)

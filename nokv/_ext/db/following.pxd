@@ -3,6 +3,7 @@
 from libc.stdint cimport int64_t
 
 from nokv._ext.base.budget cimport refuse_inline
+from nokv._ext.db.apply cimport WritableStore
 
 cdef extern from *:
     """
@@ -26,9 +27,10 @@ cdef inline bint is_due(int64_t due_ns) noexcept:
     """Return True if the time `due_ns` has come. That is 0 for a handle that does not follow."""
     return due_ns != 0 and nokv_coarse_ns() >= due_ns
 
-cdef inline int follow(object handle, int64_t due_ns) except -1:
-    """Call the handle's `_follow` if that is due. The caller holds the engine lock."""
-    if is_due(due_ns):
+cdef inline int follow(WritableStore store, int64_t* due_ns) except -1:
+    """Let the store's port catch up if a handle's time `due_ns` has come, and renew that. The caller holds the engine lock."""
+    if is_due(due_ns[0]):
         refuse_inline()
-        handle._follow()
+        store._port.follow(store)
+        due_ns[0] = store._follow_due_ns
     return 0

@@ -209,7 +209,7 @@ cdef class Family(FamilyRef):
             if value is not False and not self._dropped:
                 return default if value is None else value
         lock_now()
-        follow(self, self._follow_due_ns)
+        follow(self.core, &self._follow_due_ns)
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         self.check()
@@ -217,7 +217,7 @@ cdef class Family(FamilyRef):
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        follow(self, self._follow_due_ns)
+        follow(self.core, &self._follow_due_ns)
         cdef uint64_t now_ms = self.core.view_time()
         self.check()
         return self.core.read_many(self.number, keys, self.core.sequence, now_ms)
@@ -271,7 +271,7 @@ cdef class Family(FamilyRef):
         `after` continues behind that key, such as the last one of a page."""
         if after is not None:
             start, end = range_after(start, end, after, reverse)
-        follow(self, self._follow_due_ns)
+        follow(self.core, &self._follow_due_ns)
         cdef uint64_t now_ms = self.core.view_time()
         scan = new_scan(self.core, self.number, LATEST_SEQUENCE, now_ms, start, end, prefix, reverse, limit, keys, values)
         self.check()                        # afterwards: other threads may run while a scan is made
@@ -281,7 +281,7 @@ cdef class Family(FamilyRef):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""
         from nokv._ext.read.iterator import Iterator
 
-        follow(self, self._follow_due_ns)
+        follow(self.core, &self._follow_due_ns)
         cursor = Iterator(self.core, self.number, None, self.core.view_time(), start, end, prefix)
         self.check()
         return cursor

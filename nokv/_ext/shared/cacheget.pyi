@@ -15,6 +15,8 @@ class CacheCore:
 
 class FrontCore:
     _cache: Any
+    _disk: Any
+    _full_get: Any
     _plain_disk: Any
     _record_type: Any
     _views: set[object]

@@ -72,13 +72,15 @@ cdef class FrontCore:
     """The `get` of nokv.compat.diskcache, which goes straight to `_cache` if nothing has to be done on the way."""
 
     cdef public CacheCore _cache
+    cdef public object _disk
     cdef public object _plain_disk  # the Disk that changes nothing, or None if statistics or a subclass need each call
     cdef public object _record_type
+    cdef public object _full_get    # a function that takes this object and the arguments, and does all other cases
     cdef public set _views          # an item for each open transaction of any thread
 
     def get(self, key, default=None, read=False, expire_time=False, tag=False, retry=False):
         """Return the value of `key`, or `default`. `expire_time` and `tag` add these to the result, which is then a tuple."""
         if read or expire_time or tag or self._views or self._plain_disk is not self._disk:
-            return self._get(key, default, read, expire_time, tag)
+            return self._full_get(self, key, default, read, expire_time, tag)
         value = self._cache.lookup(key, default)
-        return value if type(value) is not self._record_type else self._load(value)
+        return value if type(value) is not self._record_type else self._disk.fetch(value.mode, None, value.value, False)

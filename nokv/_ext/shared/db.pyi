@@ -27,6 +27,7 @@ class TailCore(Core):
 
 class SharedCore(Core):
     _is_unfinished: bool
+    _read_port: Any
     _page: ControlPage | None
     _tail: Any  # a subclass of TailCore, or None
     _writer: SegmentWriter | None

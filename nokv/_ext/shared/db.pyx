@@ -7,8 +7,8 @@
 The *control page* is a small file that all processes map (controlpage.pyx). The *tail* is one process's view of the data: the
 tables, and a private memtable that follows the log. The page's *epoch* identifies the log segment that takes appends.
 
-Neither path needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
-`_make_room`, `_admit`, `_catch_up`, `_read_families`, `_sync_log`, `_after_write` and `_after_delete`.
+Neither path needs a system call or another process. The slow cases of a write go to the store's port
+(nokv/engine/shared/writer.py), and those of a read to its read port (nokv/engine/shared/reader.py).
 
 Any thread may call the methods. An append keeps the GIL while it has the lock, and so does the insertion of a record.
 """
@@ -336,17 +336,18 @@ cdef class TailCore(Core):
 cdef class SharedCore(Core):
     """The methods of `Core` for a shared directory. It stores nothing itself: reads go to the tail, and writes go to the log."""
 
+    cdef public object _read_port
     cdef public ControlPage _page
     cdef public TailCore _tail
     cdef readonly SegmentWriter _writer
     cdef readonly uint64_t _epoch       # the page's epoch when it named the segment that `_writer` maps
     cdef public uint64_t _names         # the page's `names` counter when the families were last read
-    cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `_after_write`
+    cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `after_write`
     cdef readonly bint _is_unfinished   # inline writes have left the rest of `after_append` to a thread
     cdef uint64_t unfinished_bytes      # the size of those writes
     cdef bint unfinished_deletes        # they include a delete
     cdef public uint64_t _queued_until_ns   # 0 unless a `_finish_writes` waits for its thread; it is relied on until this time
-    cdef public uint64_t _delete_check_at_ns    # the same for deletes and `_after_delete`
+    cdef public uint64_t _delete_check_at_ns    # the same for deletes and `after_delete`
 
     # -- reads --------------------------------------------------------------------------------------------------------
     @cython.final
@@ -371,7 +372,7 @@ cdef class SharedCore(Core):
                     return tail
         self.check_open()
         refuse_inline()
-        return <TailCore?>self._catch_up()
+        return <TailCore?>self._read_port.catch_up(self)
 
     def _fresh(self):
         """Return a tail that contains every write that has returned in any process."""
@@ -382,7 +383,7 @@ cdef class SharedCore(Core):
         if not self.is_joined() or self._names != load(&self._page.words.names):
             self.check_open()
             refuse_inline()
-            self._read_families()
+            self._read_port.read_families(self)
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it does not exist."""
@@ -452,7 +453,7 @@ cdef class SharedCore(Core):
                     return 0
             self.check_open()
             refuse_inline()
-            self._make_room(size, deletes if batch is None else batch._only_deletes)
+            self._port.make_room(self, size, deletes if batch is None else batch._only_deletes)
 
     @cython.final
     cdef int lock_room_in(self, uint64_t size, bint deletes, FamilyRef handle, WriteBatch batch) except -1:
@@ -534,13 +535,13 @@ cdef class SharedCore(Core):
         if page is not None:
             page.wake()
         if (self.durability == DURABILITY_SYNC) if sync is None else sync:
-            self._sync_log()
+            self._port.sync_log(self)
         elif is_inline():
             return self.leave_unfinished(size, deletes)
         elif self.durability and <uint64_t>nokv_monotonic_ns() > self._check_at_ns:
-            self._after_write()
+            self._port.after_write(self)
         if deletes and <uint64_t>nokv_monotonic_ns() > self._delete_check_at_ns:
-            self._after_delete()
+            self._port.after_delete(self)
         if page is not None and load(&page.words.pace):
             page.keep_pace(size)
         if gil_needed[0] > 0:
@@ -650,7 +651,7 @@ cdef class SharedCore(Core):
     @cython.final
     cdef int write_blindly(self, WriteBatch batch, object sync) except -1:
         if self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync) is None:
-            self._write_kept(batch, sync, True)
+            self._port.write_kept(self, batch, sync, True)
         return 0
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
@@ -729,7 +730,7 @@ cdef class SharedCore(Core):
                 if self.must_be_admitted(admitted):
                     admitted = page.words.claims
                     page.release()
-                    rank = self._admit(batch, rank)
+                    rank = self._port.admit(self, batch, rank)
                     continue
                 try:
                     if sequence is not None:

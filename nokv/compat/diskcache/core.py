@@ -197,6 +197,7 @@ class Cache(FrontCore):
         self.read_only = self._cache.read_only
         self._current = _Current(self._cache)
         self._views = set()  # the views of the open transactions; while there is one, the compiled `get` calls `_get`
+        self._full_get = Cache._get
         self._record_type = Record  # the compiled `get` passes values of this type to the Disk
 
         # 4. Create the Disk, whose arguments are the settings that begin with "disk_".

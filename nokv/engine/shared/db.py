@@ -31,7 +31,6 @@ from __future__ import annotations  # noqa: TID251 - public signatures name type
 
 import contextlib
 import os
-import struct
 import sys
 import threading
 import time
@@ -48,84 +47,50 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
-from nokv._ext.wal.segment import TYPE_SYNCED, LiveSegmentReader, SegmentWriter
+from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.engine.access import Access
-from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
+from nokv.engine.compaction.cleanup import is_due_at_close
 from nokv.engine.db import DB
 from nokv.engine.directory.cache_only import revoke_cache_only
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
-from nokv.engine.handles import Family, Snapshot, mark_dropped
+from nokv.engine.handles import Family, Snapshot
 from nokv.engine.reader import LiveManifest
+from nokv.engine.shared import writer
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.claims import SharedClaims
 from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import PAUSE_S, TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedValidator
 from nokv.engine.shared.member import Member, sleep_on
+from nokv.engine.shared.reader import SharedReader
 from nokv.engine.shared.tail import STATE_CLOSED, STATE_OPEN, Tail, Tails
+from nokv.engine.shared.writer import SharedWriter, is_reserved_by_this_thread
 from nokv.engine.tree.versions import VersionSet
-from nokv.engine.wal.end import NO_END, record_end
+from nokv.engine.wal.end import NO_END
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.ports import Buffer, Files
-from nokv.errors import Busy, Closed, Forked, Indeterminate, NoKVError, NotSupported, PreconditionFailed, ReadOnly
+from nokv.errors import Busy, Closed, Forked, NoKVError, NotSupported, PreconditionFailed, ReadOnly
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
     from nokv.engine.copies import Ticket
     from nokv.engine.sst.external import CheckedTable, ExportedFile
 
-UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
-WATCHED_BYTES = 32 << 20  # a member whose tables are this large starts a thread that unmaps the removed ones
-CHECK_NS = 50_000_000  # the interval at which a writing process checks that there is a maintainer to sync for it
-OWN_SYNCS_S = 0.05  # the capacity of a `_SyncBudget`, in seconds of syncing
-OWN_SYNCS_SHARE = 0.01  # its refill rate, in seconds of syncing per second
-SYNC_S_MIN = 0.001  # the least that one sync is charged
-START_RETRY_S = 3.0  # the pause before a process starts another helper for its syncs
-CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, garbage starts no helper
-RESERVED_PAUSE_S = 0.001  # how often a writer looks whether a reservation of the log has ended
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
-
-
-class _SyncBudget:
-    """A token bucket for the time that a process spends on its own syncs. When it is empty, a helper is cheaper.
-
-    It stores the time at which it will be full again, so that it needs no periodic refill."""
-
-    def __init__(self) -> None:
-        self._full_at = 0.0
-
-    def is_empty(self, now: float) -> bool:
-        missing_s = (self._full_at - now) * OWN_SYNCS_SHARE
-        return missing_s >= OWN_SYNCS_S
-
-    def charge(self, began: float, ended: float) -> None:
-        cost_s = max(ended - began, SYNC_S_MIN)
-        self._full_at = max(self._full_at, began) + cost_s / OWN_SYNCS_SHARE
-
-
-class _Synced:
-    """The progress of one handle's syncs, which its close needs."""
-
-    def __init__(self) -> None:
-        self.log_end = NO_END  # the segment and offset up to which it has synced the log without a maintainer
-        self.writes = 0  # the number of writes that it had made before its last successful `_sync_log`
 
 
 class SharedDB(SharedCore, DB):
     """A directory that is open in several processes, as returned by `nokv.open(path, shared=True)`.
 
-    Any thread may use it, and it keeps working in the child of a fork.
+    Any thread may use it, and it keeps working in the child of a fork."""
 
-    A write reaches the disk through `_sync_log` if the caller waits for that. Otherwise `_after_write` leaves the sync
-    to a maintainer, or does it itself. The compiled code sets `_dirty` with each write. Only the sync in `_after_write`
-    and a fork clear it, so it means that the close has to sync. If the log has failed, the close cannot do that. It
-    then raises if `_may_lose_writes`, unless the program has already been told (`Access.has_refused`)."""
-
+    _port: SharedWriter
+    _read_port: SharedReader
     _family_type = SharedFamily
     _validator = SharedValidator()
     _copies = 0  # see copies.py
@@ -146,21 +111,18 @@ class SharedDB(SharedCore, DB):
         self._family_handles = weakref.WeakValueDictionary()
         self._claims = SharedClaims()
         self._families: dict[str, int] = {}
-        self._announced_drops: object = None
         self._family_id = partial(_family_id, weakref.ref(self))
         self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
         self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
         self._earlier_gets = self._earlier_scans = 0  # counted by earlier tails
-        self._caught_up_at = 0.0  # the time of the last `_catch_up`
         self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
 
         self._member: Member | None = None  # None before the first use, and after a fork
         self._joined_sequence = 0  # the newest sequence when this process joined
         self._joined_end = NO_END  # the end of the log at that time
 
-        self._sync_budget = _SyncBudget()
-        self._next_start_at = 0.0  # no helper is started for syncs before this time
-        self._synced = _Synced()
+        self._port = SharedWriter()
+        self._read_port = SharedReader()
         self._closed_synced = False  # the close has synced everything, so a late `sync` has nothing to do
 
         self._state = STATE_OPEN
@@ -222,75 +184,18 @@ class SharedDB(SharedCore, DB):
             self._access.has_refused = True
 
     # -- reads --------------------------------------------------------------------------------------------------------
-    def _catch_up(self) -> Tail:
-        """Return an up-to-date tail. The compiled code calls this when the log has moved to another segment or the
-        manifest has changed."""
-        has_flushed = False
-        while (tail := self._advance_tail(has_flushed=has_flushed)) is None:
-            # The mutex is free meanwhile, because an event loop may need it.
-            with contextlib.suppress(NoKVError):  # then the record is copied from the log after all
-                self._ask("flush")
-            has_flushed = True
-        return tail
-
     def _catch_up_alone(self) -> bool:
         """Catch up, unless that means waiting for another process. Return True if it has been done."""
         self._check_open()
         page = self._page
         is_joined = page is not None and page.descriptor.fileno() >= 0
-        if not is_joined or self._advance_tail(has_flushed=False) is None:
+        if not is_joined or self._read_port.advance_tail(self, has_flushed=False) is None:
             return False
         self._see_families()
         return True
 
-    def _advance_tail(self, *, has_flushed: bool) -> Tail | None:
-        """Make reads use an up-to-date tail, and return it. Return None if a very large record should be flushed."""
-        member, page = self._membership()
-        with self._mutex, typed_os_errors(self.path, "read"):
-            self._check_open()
-            member.folder.check_page()
-            tail = self._tails.newest(self._tail, page, has_flushed=has_flushed)
-            if tail is None:
-                return None
-            if not member.has_thread and tail.versions.current.stored_bytes() >= WATCHED_BYTES:
-                member.watch()
-            self._set_tail(tail)
-            self._tails.spill(tail)
-            self._caught_up_at = time.monotonic()
-            return tail
-
-    def _read_families(self) -> None:
-        """Reload the families and their declarations. The compiled code calls this after any process has changed
-        one."""
-        _, page = self._membership()
-        tail, caught_up_after = None, None
-        while True:
-            with self._mutex, typed_os_errors(self.path, "read"):
-                self._check_open()
-                names = page[Word.NAMES]  # first, so that a change during the read causes another one
-                self._families = families = self._tails.manifest.read().families
-                self._family_count = max(self._family_count, *(number + 1 for number in families.values()))
-                mark_dropped(self._family_handles, families)
-                if RECORDS_FAMILY in families and caught_up_after == names:
-                    from nokv.engine.declarations import install_keepers
-
-                    install_keepers(self, tail, families, self._announce_drops)
-                if RECORDS_FAMILY not in families or caught_up_after == names:
-                    self._names = names
-                    return
-            tail, caught_up_after = self._fresh(), names  # This may wait for the maintainer, so the mutex is free.
-
-    def _announce_drops(self, drops: object) -> None:
-        """Make the other members stop reading the indexes that this one is about to stop keeping.
-
-        The process that has dropped them does so too, but it may be slow or dead."""
-        if drops != self._announced_drops:
-            self._announced_drops = drops
-            assert self._page is not None
-            self._page.count(Word.NAMES)
-
     def _see_declarations(self) -> None:
-        self._read_families()
+        self._read_port.read_families(self)
 
     def _announce(self, family: Family, *, outlasts_readers: bool) -> None:
         """Make every member reload the declarations before its next call on a family."""
@@ -325,70 +230,6 @@ class SharedDB(SharedCore, DB):
         return False
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    def _make_room(self, size: int, deletes: bool) -> None:
-        """Remove one obstacle to appending a record of `size` bytes. The compiled code calls this until the append
-        succeeds. `deletes` says that the record only deletes."""
-        try:
-            self._remove_obstacle(size, deletes)
-        except ReadOnly as error:
-            from copy import copy
-
-            self._note_refusal()
-            refusal = copy(error)  # A sync on another thread may raise the same object.
-            refusal.wrote_nothing = True
-            raise refusal from error.__cause__
-
-    def _remove_obstacle(self, size: int, deletes: bool) -> None:
-        member, page = self._membership()
-        member.folder.check_page()
-        self._await_turn(page)
-        usable, epoch, number, capacity = page.position()
-        writer, mapped_epoch = self._writer, self._epoch
-
-        # Either the log has moved to a segment that this process has not mapped yet,
-        if usable and (writer is None or mapped_epoch != epoch):
-            with typed_os_errors(self.path, "written"):
-                try:
-                    file = self._files.reopen_log(self._segment_path(number), capacity)
-                    self._append_to(SegmentWriter(file, number), epoch)
-                except OSError:
-                    if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
-                        raise
-            return
-
-        # or the segment is full, or the maintainer has taken the log for itself.
-        lacks_room = not usable or (writer is not None and not writer.fits(size))
-        if lacks_room and not member.make_room_alone(epoch, size):
-            self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
-
-    @staticmethod
-    def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:
-        """Wait until the maintainer lets members append. On a full disk, deletes may use the reserve."""
-        try:
-            if usable:
-                member.ask("room", epoch, size)
-            else:
-                member.await_maintainer()
-        except ReadOnly:
-            if not deletes:
-                raise
-            member.ask("room_for_deletes", epoch, size)
-
-    def _await_turn(self, page: ControlPage, *, reserve: bool = False) -> None:
-        """Wait while another thread or process has reserved the log, and with `reserve` reserve it. Raises Busy."""
-        waited_s = 0.0
-        while True:
-            try:
-                if not page.is_reserved() and (not reserve or page.reserve()):
-                    return
-            except OSError:
-                self._check_open()  # another thread has closed the descriptor
-                raise
-            if waited_s >= self._reserved_timeout_s:
-                raise Busy(f"{self.path} is locked by a transaction of another thread or process", hint="try again")
-            time.sleep(RESERVED_PAUSE_S)
-            waited_s += RESERVED_PAUSE_S
-
     @contextlib.contextmanager
     def _reserved(self) -> Iterator[None]:
         """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
@@ -397,79 +238,14 @@ class SharedDB(SharedCore, DB):
         # `unreserve` ends any reservation of this thread, and otherwise does nothing. So it is also called after a
         # failed wait, which an interrupt may have ended just after it reserved. The exception is a thread that has the
         # reservation already, in another greenlet: a failed wait must leave that one alone.
-        must_unreserve = not _is_reserved_by_this_thread(page)
+        must_unreserve = not is_reserved_by_this_thread(page)
         try:
-            self._await_turn(page, reserve=True)
+            self._port.await_turn(self, page, reserve=True)
             must_unreserve = True
             yield
         finally:
             if must_unreserve:
                 page.unreserve()
-
-    def _after_write(self) -> None:
-        """See to it that the last write is synced in time. The compiled code calls this when `_check_at_ns` has passed.
-
-        The write has happened, so no error is raised. After a failed sync, the next write raises one."""
-        member, page = self._member, self._page
-        now = time.monotonic()
-        if member is None or page is None:
-            return
-        with contextlib.suppress(NoKVError, OSError):
-            if not _has_syncing_maintainer(page):
-                self._start_maintainer_for_syncs(member, page, now)
-                # A helper takes a while to start. This process syncs meanwhile, and comes here with each write.
-                if not member.in_process and not _has_syncing_maintainer(page):
-                    self._sync_and_charge(page, now)
-                    return
-            self._next_start_at = 0.0
-            self._check_at_ns = time.monotonic_ns() + CHECK_NS
-
-    def _start_maintainer_for_syncs(self, member: Member, page: ControlPage, now: float) -> None:
-        """Start a maintainer, unless it is cheaper that this process goes on syncing its own writes."""
-        # A maintainer that has ended may have left work for the next one.
-        never_had_maintainer = not page[Word.MAINTAINER] and not member.in_process
-        goes_on_alone = never_had_maintainer and not self._sync_budget.is_empty(now) and self._may_sync_alone()
-        if goes_on_alone or now < self._next_start_at:
-            return
-        self._next_start_at = now + START_RETRY_S
-        with contextlib.suppress(NoKVError, ImportError):  # the caller then syncs by itself
-            member.provide_maintainer_soon()
-
-    def _sync_and_charge(self, page: ControlPage, began: float) -> None:
-        """Sync without a maintainer, and charge the time since `began` to the budget."""
-        self._dirty = False  # first, because another thread may write during the sync
-        is_synced = False
-        try:
-            is_synced = self._sync_alone(page)
-        finally:
-            if not is_synced:
-                self._dirty = True
-        self._sync_budget.charge(began, time.monotonic())
-
-    def _after_delete(self) -> None:
-        """Start a helper if the deletes may have made enough garbage, because only a maintainer cleans up.
-
-        The compiled code calls this when `_delete_check_at_ns` has passed. The write has happened, so no error is
-        raised."""
-        member, page = self._member, self._page
-        if member is None or page is None:
-            return
-        with contextlib.suppress(NoKVError, OSError, ImportError):
-            if not page.has_maintainer() and self.table_bytes() >= CLEANED_BYTES_MIN:
-                # Without range deletes and value files, a delete frees at most one value that fits into a table.
-                is_bounded = not self._range_deletes and not self._fresh()._view.version.values
-                value_bytes_max = self._setup.lsm_options.value_file_threshold
-                if is_bounded and 0 < self._deletes * value_bytes_max < WASTE_BYTES_MIN:
-                    return
-                member.provide_maintainer_soon()
-        self._delete_check_at_ns = time.monotonic_ns() + CHECK_NS
-
-    def _may_sync_alone(self) -> bool:
-        """Return False if the segment is hard-linked into a backup, so that a maintainer should begin a new one."""
-        if (writer := self._writer) is None:
-            return False
-        _device, _inode, links, *_ = self._files.identity(self._segment_path(writer.number))
-        return links == 1
 
     def _segment_path(self, number: int) -> str:
         return f"{self.path}/{WAL_DIRECTORY}/{segment_name(number)}"
@@ -478,80 +254,17 @@ class SharedDB(SharedCore, DB):
         """Write to disk everything that any process has written so far."""
         if not self._closed_synced:
             self._check_open()
-            self._sync_log()
-
-    def _sync_alone(self, page: ControlPage) -> bool:
-        """Sync the log without the maintainer. Return False if that is not possible."""
-        # 1. Syncing the mapped segment suffices only if it is the active one, and all earlier ones are on disk. These
-        # words are read without the lock, so the epoch is read before and after the end.
-        settled = page[Word.SETTLED]
-        if settled != page[Word.EPOCH]:
-            return False
-        epoch, writer, end = self._epoch, self._writer, page[Word.END]
-        if writer is None or epoch != settled:
-            return False
-        if page[Word.EPOCH] != epoch:  # `end` may be that of the next segment
-            return False
-
-        # 2. Sync. The kernel may drop the pages after a failure, so no member may write again.
-        try:
-            writer.file.sync()
-        except OSError as error:
-            if isinstance(error, FileNotFoundError) and page[Word.EPOCH] != epoch:  # flushed and freed
-                return False
-            page[Word.FAILED] = 1
-            message = f"{self.path} is read-only: sync failed: {error}"
-            raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
-
-        # 3. Record how far the log is on disk. If another process's sync has failed, this one's success proves nothing.
-        if not page[Word.FAILED]:
-            self._synced.log_end = max(self._synced.log_end, (writer.number, end))
-        if not page[Word.MAINTAINER]:  # without this mark, the next open would have to copy the segment
-            with contextlib.suppress(Busy):
-                self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
-        return not page[Word.FAILED]
-
-    def _count_writes(self) -> int:
-        return self._puts + self._deletes + self._range_deletes
-
-    def _may_lose_writes(self) -> bool:
-        """Return True if this handle has made writes that none of its own syncs has covered."""
-        return self._dirty and self._synced.writes != self._count_writes()
-
-    def _sync_log(self) -> None:
-        """Make all writes so far durable, with the maintainer's help if necessary."""
-        writes = self._count_writes()  # first, because another thread may write during the sync
-        self._sync_or_ask_maintainer()
-        self._synced.writes = writes
-
-    def _sync_or_ask_maintainer(self) -> None:
-        member, page = self._membership()
-        if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
-            if not page[Word.EPOCH]:  # a page that has been lost reads as zeros
-                member.folder.check_page()
-            return  # a maintainer has synced everything and closed, and nothing can be appended before the next one
-        try:
-            if self._writer is None and not page[Word.MAINTAINER]:
-                self._remove_obstacle(0, deletes=False)  # map the segment, so that the sync needs no helper
-            if self._sync_alone(page):
-                return
-        except ReadOnly:
-            self._note_refusal()
-            raise
-        try:
-            self._ask("sync")
-        except Busy as error:
-            raise Indeterminate(f"{error}; what was written may not be on disk yet", hint=error.hint) from None
+            self._port.sync_log(self)
 
     def _write_if(self, batch: WriteBatch, check: Callable[[], None], sync: bool | None) -> None:
-        self._admit(batch)
+        self._port.admit(self, batch)
         self._fresh()  # so that little is left to follow while the others wait
         while True:
             with collector_paused:
                 if self._write_checked(batch, check, sync):
                     return
             self._check_open()
-            self._make_room(batch.size_bytes, batch._only_deletes)
+            self._port.make_room(self, batch.size_bytes, batch._only_deletes)
 
     def _commit(self, batch: WriteBatch, check: Callable[[], Any], *, sync: bool | None = None) -> None:
         """Commit a transaction. `check` runs without the lock, and returns the ranges that were read if it had to
@@ -565,12 +278,6 @@ class SharedDB(SharedCore, DB):
                 return
             if self._must_keep(batch):
                 raise StaleBatch("a family was declared while this write was waiting", hint="run it again")
-
-    def _admit(self, batch: WriteBatch, arrival: int = 0) -> int:
-        _, page = self._membership()
-        if not page[Word.CLAIMS] or _is_reserved_by_this_thread(page):  # then the claims' owners wait for this thread
-            return arrival
-        return self._claims.admit(self, batch, arrival)
 
     def _watch_source(self) -> _SharedLog:
         return _SharedLog(self)
@@ -772,10 +479,10 @@ class SharedDB(SharedCore, DB):
             if not self.closed and not self._has_log_failed:
                 if self._dirty and self._member is not None and self._member.maintainer is None:
                     with contextlib.suppress(Closed):  # by another thread
-                        self._sync_log()
+                        self._port.sync_log(self)
                 self._closed_synced = True
                 self._await_cleaning_helper()
-                self._record_end()
+                self._port.record_end(self)
         finally:
             # 3. Unmap everything and leave, even after an error.
             with self._mutex:
@@ -794,7 +501,7 @@ class SharedDB(SharedCore, DB):
         member, page = self._member, self._page
         if self.closed or member is None or page is None or not page[Word.FAILED] or page[Word.RETIRED]:
             return
-        if self._may_lose_writes() and not self._access.has_refused and not member.folder.is_removed:
+        if self._port.may_lose_writes(self) and not self._access.has_refused and not member.folder.is_removed:
             self._note_refusal()
             cause, hint = "a write or a sync failed", "check the disk, close it in all processes and reopen"
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
@@ -811,7 +518,7 @@ class SharedDB(SharedCore, DB):
             if page.descriptor.sees_members() or page.has_maintainer():
                 return
             versions = self._tails.manifest.read()
-            if versions.current.stored_bytes() < CLEANED_BYTES_MIN or not self._earns_survey(versions, page):
+            if versions.current.stored_bytes() < writer.CLEANED_BYTES_MIN or not self._earns_survey(versions, page):
                 return
             from nokv.engine.compaction.survey import Survey
 
@@ -836,13 +543,6 @@ class SharedDB(SharedCore, DB):
             written = written_in(self._fresh()._view.mem, self._joined_sequence)
         return earns_survey(versions, written, page[Word.SEQUENCE], self._now_ms())
 
-    def _record_end(self) -> None:
-        """Record how far this process has synced the log, because there may be no maintainer to do that."""
-        end = self._synced.log_end
-        segment, _offset = end
-        if end != NO_END and self._files.exists(self._segment_path(segment)):
-            record_end(self._files, f"{self.path}/{WAL_DIRECTORY}", end)
-
     def __del__(self) -> None:
         """Leave the directory if the handle was dropped without a close. Its scans and snapshots stay readable."""
         if self.closed or sys.is_finalizing():  # then no other thread runs any more
@@ -858,8 +558,8 @@ class SharedDB(SharedCore, DB):
         if member is None or member.pid != os.getpid():
             return
         if self._dirty:
-            self._sync_log()
-        self._record_end()
+            self._port.sync_log(self)
+        self._port.record_end(self)
         with self._mutex:
             self._set_tail(None)
             self._forget_page()
@@ -914,16 +614,6 @@ class _SharedLog:
         self._mark.close()
 
 
-def _is_reserved_by_this_thread(page: ControlPage) -> bool:
-    # `is_reserved` is True only for the reservation of another thread or member.
-    return page[Word.RESERVED] == page.slot and not page.is_reserved()
-
-
-def _has_syncing_maintainer(page: ControlPage) -> bool:
-    """Return True if there is a maintainer, and not just a member that has claimed the role to add a segment."""
-    return bool(page[Word.MAINTAINER]) and page.has_maintainer()
-
-
 def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:
     from nokv.engine.copies import directory_identity, is_foreign, shared_copy
 
@@ -948,7 +638,7 @@ def _family_id(reference: weakref.ref[SharedDB], name: str) -> int:
     number = db._families.get(name)
     if number is None:
         number = db._versions.family_id(name)
-        db._read_families()  # the manifest lists a new family before the control page announces it
+        db._read_port.read_families(db)  # the manifest lists a new family before the control page announces it
     return number
 
 
@@ -957,22 +647,8 @@ def _family_number(reference: weakref.ref[SharedDB], family: object) -> int:
 
 
 def _unmap_removed(reference: weakref.ref[SharedDB]) -> bool:
-    """Unmap removed files, whose disk space an idle process would keep. Return True if some may be left."""
     db = reference()
-    if db is None:
-        return False
-    if (page := db._page) is None or not db._mutex.acquire(blocking=False):
-        return True
-    try:
-        if db._epoch != page[Word.EPOCH]:
-            db._append_to(None, 0)
-        if not db.closed and time.monotonic() - db._caught_up_at > UNMAP_S and db._tails.is_outdated(page):
-            db._set_tail(None)
-            db._tails.drop_removed_tables(page)
-            db._caught_up_at = time.monotonic()
-        return db._tails.is_outdated(page)
-    finally:
-        db._mutex.release()
+    return db is not None and db._read_port.unmap_removed(db)
 
 
 def _before_fork() -> None:

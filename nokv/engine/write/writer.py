@@ -21,14 +21,14 @@ A full disk is not a permanent failure. Writes raise ReadOnly until there is roo
 (wal/reserve.py), because they are how a program makes that room.
 
 `WritePort` lists the calls that the compiled path makes. `Writer` implements it for a directory that is open for
-writing, and `Refusal` in reader.py for a read-only one.
+writing, and `ReadOnlyPort` in reader.py for a read-only one.
 """
 
 import contextlib
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.base.batch import WriteBatch
@@ -43,11 +43,13 @@ from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.signal import Signal
 from nokv.engine.background.tasks import submit
 from nokv.engine.background.timers import Timer
+from nokv.engine.claims import Claims
 from nokv.engine.compaction.purge import frees_space
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import FIRST_SEGMENT_BYTES, NEVER
+from nokv.engine.write.kept import write_kept
 from nokv.engine.write.pause_policy import OVERSHOOT
 from nokv.engine.write.syncer import sync_interval
 from nokv.engine.write.throttle import Pacer
@@ -77,6 +79,12 @@ class WritePort(RoomPort, Protocol):
 
     unlogged_sequence: int
     """The sequence of the last write that has bypassed the log, or 0. The compiled write path assigns it."""
+
+    def admit(self, store: WritableStore, batch: WriteBatch, arrival: int = 0) -> int:
+        """Wait for the transactions with priority that `batch` would defeat. See `Claims.admit`."""
+
+    def write_kept(self, store: WritableStore, batch: WriteBatch, sync: bool | None, log: bool) -> None:
+        """Write a batch that has not been held to the declarations yet."""
 
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:
         """Write the batch to a log that is not memory-mapped, where appends are serialized."""
@@ -124,6 +132,13 @@ class Writer(WritePort):
         self.on_write: Callable[[WritableStore], None] = lambda _: None  # called at the first write, and later ones
         self.unlogged_sequence = 0
         self.waits = 0  # the number of times a writer has stalled for a flush or a compaction
+
+    def admit(self, store: Any, batch: WriteBatch, arrival: int = 0) -> int:
+        claims: Claims = store._claims
+        return arrival if claims.is_empty or self.is_nested() else claims.admit(store, batch, arrival)
+
+    def write_kept(self, store: WritableStore, batch: WriteBatch, sync: bool | None, log: bool) -> None:
+        write_kept(store, batch, sync, log)
 
     # -- room for the next record -------------------------------------------------------------------------------------
     def make_room(self, store: WritableStore, size: int, deletes: bool) -> bool:

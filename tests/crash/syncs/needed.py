@@ -38,7 +38,7 @@ BY_SCENARIO = {
         "engine/sst/external.py:place:1",
     ],
     "shared": [
-        "engine/shared/db.py:SharedDB._sync_alone:1",
+        "engine/shared/writer.py:SharedWriter._sync_alone:1",
     ],
     "migrate": [
         "admin/promotion/checkpoint.py:remove_checkpoint:1",

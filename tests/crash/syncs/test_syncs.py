@@ -32,7 +32,7 @@ COMPILED = {
 }
 
 # The gate lets the syncs fail that are nearest to the system calls. The others fail at night.
-FAILING_IN_GATE = ("env/files.py", "env/whole.py:replacing", "backup/storage.py", "engine/shared/db.py")
+FAILING_IN_GATE = ("env/files.py", "env/whole.py:replacing", "backup/storage.py", "engine/shared/writer.py")
 
 
 def record(scenario, folder, failing=()):

@@ -101,7 +101,7 @@ ENGINE: Table = {
 
 SHARED: Table = {
     "_ext.shared.db.CHANGES_BYTES": (1, 200),
-    "engine.shared.db.CLEANED_BYTES_MIN": (0,),
+    "engine.shared.writer.CLEANED_BYTES_MIN": (0,),
     "engine.shared.maintainer.READ_BYTES": (1, 200),
     "engine.shared.log.SEGMENT_S": (0.0,),
     "engine.shared.resume.LOG_BYTES_MAX": (0,),

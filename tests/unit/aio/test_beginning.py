@@ -10,6 +10,7 @@ import nokv
 import nokv.aio
 from nokv.engine.shared import tail
 from nokv.engine.shared.db import SharedDB
+from nokv.engine.shared.writer import SharedWriter
 
 DAY = datetime(2026, 1, 1)
 
@@ -100,7 +101,7 @@ async def test_one_thread_finishes_the_inline_writes_that_come_before_it_begins(
     async with nokv.aio.open(tmp_path, shared=True) as db:
         await db.put(b"k", b"first")
         host, inner, checks = db._host, db._target, []
-        monkeypatch.setattr(SharedDB, "_after_write", lambda _: checks.append(None))
+        monkeypatch.setattr(SharedWriter, "after_write", lambda *_: checks.append(None))
 
         def put():
             assert host.try_put(inner, b"k", b"v", None, None, None, None) is None

@@ -340,7 +340,7 @@ async def test_inline_writes_to_a_shared_directory_get_their_sync_scheduled(tmp_
     async with nokv.aio.open(tmp_path, shared=True, durability="interval") as db:
         await db.put(b"k", b"0")
         threads = []
-        monkeypatch.setattr(type(db._target), "_after_write", lambda _: threads.append(threading.current_thread()))
+        monkeypatch.setattr(db._target._port, "after_write", lambda _: threads.append(threading.current_thread()))
         db._target._check_at_ns = 0
         await db.put(b"k", b"1")
         assert len(threads) == 1 and threading.current_thread() not in threads

@@ -15,6 +15,7 @@ import nokv
 from nokv.cache import sweeper
 from nokv.compat import diskcache
 from nokv.engine.shared.db import SharedDB
+from nokv.engine.shared.writer import SharedWriter
 from nokv.env.files import MappedLogFile
 from tests.support.addresses import free_addresses
 from tests.support.waiting import until
@@ -99,7 +100,7 @@ def test_a_memoized_function_runs_on_a_full_disk(tmp_path, monkeypatch):
     monkeypatch.setattr("nokv.cache.directory.REOPEN_S", 0)
     with cache:
         cache["a"] = 1
-        monkeypatch.setattr(SharedDB, "_make_room", raising(nokv.ReadOnly(os.strerror(errno.ENOSPC))))
+        monkeypatch.setattr(SharedWriter, "make_room", raising(nokv.ReadOnly(os.strerror(errno.ENOSPC))))
         assert cache.memoize()(bytes)(1 << 20) == bytes(1 << 20) and dict(cache) == {"a": 1}
 
 

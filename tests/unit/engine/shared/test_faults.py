@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.engine.shared import db as shared_db
 from nokv.engine.shared import folder
+from nokv.engine.shared import reader as shared_reader
 from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
 from tests.counts import count
@@ -265,7 +265,7 @@ def test_a_child_outlives_the_maintainer_that_forked_it(start, join):
 @needs_proc
 def test_a_child_does_not_keep_the_tables_of_its_parent(start, join):
     maintainer = start()
-    maintainer.run("nokv.engine.shared.db.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
+    maintainer.run("nokv.engine.shared.reader.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
     until(lambda: maintainer.run("answer = not db._tails.is_outdated(db._page)"))  # its thread has seen the new table
     child = "os.fork() or os._exit('.sst' in open('/proc/self/maps').read()); answer = os.wait()[1]"
     until(lambda: maintainer.run(child) == 0)  # a thread that is using the tables at the fork keeps them in that child
@@ -359,7 +359,7 @@ def test_a_failed_sync_ends_the_writes_of_all(join, monkeypatch):
 
 @needs_proc
 def test_an_idle_member_lets_go_of_removed_files(start, join, path, monkeypatch):
-    monkeypatch.setattr(shared_db, "UNMAP_S", 0)
+    monkeypatch.setattr(shared_reader, "UNMAP_S", 0)
     maintainer, db = start(**SMALL), join()
     maintainer.run("db.put(b'a', b'1'); db.flush()")
     db.put(b"b", db[b"a"])

@@ -184,7 +184,8 @@ def test_processes_with_another_control_page_are_not_joined_but_their_directory_
 
 def test_readers_copy_neither_large_records_nor_the_log_after_a_compaction(join, monkeypatch):
     monkeypatch.setattr(tail, "LARGE_RECORD_BYTES", 0)
-    monkeypatch.setattr("nokv.engine.shared.db.UNMAP_S", 3600)  # a slow compaction must not make the reader look idle
+    # A slow compaction must not make the reader look idle.
+    monkeypatch.setattr("nokv.engine.shared.reader.UNMAP_S", 3600)
     writer, db = join(**SMALL), join(**SMALL)
     writer[b"large"] = bytes(1 << 20)
     assert b"small" not in db and not len(db._tail._view.mem)

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
-from nokv.engine.shared import db as shared_db
 from nokv.engine.shared import log as shared_log
+from nokv.engine.shared import reader as shared_reader
+from nokv.engine.shared import writer
 from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
 from tests.support.waiting import until
@@ -50,7 +51,7 @@ def test_a_short_program_needs_no_process_no_thread_and_few_modules(memory_path)
 
 
 def test_without_a_maintainer_each_write_is_synced_and_marked(join, path, monkeypatch):
-    monkeypatch.setattr(shared_db, "OWN_SYNCS_S", 3600)
+    monkeypatch.setattr(writer, "OWN_SYNCS_S", 3600)
     db, other, synced, real = join(helper=True), join(helper=True, durability="process"), [], MappedLogFile.sync
     monkeypatch.setattr(MappedLogFile, "sync", lambda file, *part: (real(file, *part), synced.append(file.path)))
     for number in range(3):
@@ -93,8 +94,8 @@ def test_the_first_member_recovers_what_killed_processes_left(start, join):
 
 @needs_proc
 def test_a_member_that_maps_much_lets_go_of_removed_files(start, join, path, monkeypatch):
-    monkeypatch.setattr(shared_db, "UNMAP_S", 0)
-    monkeypatch.setattr(shared_db, "WATCHED_BYTES", 1)
+    monkeypatch.setattr(shared_reader, "UNMAP_S", 0)
+    monkeypatch.setattr(shared_reader, "WATCHED_BYTES", 1)
     maintainer, db = start(**SMALL), join(helper=True)
     maintainer.run("db.put(b'a', b'1'); db.flush()")
     assert db[b"a"] == b"1"

@@ -180,7 +180,7 @@ def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts
     maintainer.family("jobs", create=True)
     db = join()
     emptied, checked = threading.Event(), threading.Event()
-    empty_family, make_room = nokv.DB._empty_family, type(db)._make_room
+    empty_family, make_room = nokv.DB._empty_family, db._port.make_room
 
     def empty_and_pause(*arguments, **options):
         empty_family(*arguments, **options)
@@ -202,7 +202,7 @@ def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts
     assert txn.get(b"owner", family="jobs") is None
     txn.put(b"claim", b"first")
     monkeypatch.setattr(nokv.DB, "_empty_family", empty_and_pause)
-    monkeypatch.setattr(type(db), "_make_room", make_room_late)
+    monkeypatch.setattr(db._port, "make_room", make_room_late)
     with ThreadPoolExecutor(1) as thread:
         replacing = thread.submit(replace_family)
         assert emptied.wait(60)
