@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import random
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -171,6 +172,31 @@ async def the_same_keys_again(stage):
         await db.run(adding(A, Z))
 
     assert (await costs.of(twice))[0] == ["read", "PREWRITE"] * 2
+
+
+async def followers_and_readers(stage, seed=1, count=15):
+    """Several clients add to the same two keys, and every kind of read sees all additions that have returned."""
+    rng, done = random.Random(seed), 0
+    stage.sim.links.delay = lambda: rng.uniform(0, 0.002)
+
+    async def at_a_timestamp(db):
+        return await (await db.snapshot()).get_many([A, Z])
+
+    async def one_key(db):
+        return [await db.get(Z)] * 2
+
+    async def work(db):
+        nonlocal done
+        for _ in range(count):
+            await asyncio.sleep(rng.choice([0, 0, 0.05]))
+            await db.run(adding(A, Z))
+            done = returned = done + 1
+            first, second = await rng.choice([lambda db: db.get_many([A, Z]), one_key] * 3 + [at_a_timestamp])(db)
+            assert first == second and int(first) >= returned
+
+    clients = [await stage.client() for _ in range(3)]
+    await asyncio.gather(*map(work, clients))
+    assert await clients[0].get_many([A, Z]) == [b"%d" % done] * 2
 
 
 async def own_locks(stage):
@@ -524,6 +550,7 @@ async def expect_behind_a_slow_coordinator(stage):
         commits,
         riding,
         the_same_keys_again,
+        followers_and_readers,
         own_locks,
         outcomes_stay_for_the_last_key,
         cleanup_follows_a_split,
