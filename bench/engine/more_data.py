@@ -63,7 +63,7 @@ def manual_sections() -> Pairs:
     """Yield the sections of the system's manual pages, in all their languages."""
     for path in files("/usr/share/man", "*.gz"):
         for number, section in enumerate(gzip.decompress(path.read_bytes()).split(b"\n.SH")):
-            yield b"%s/%d" % (path.name.encode(), number), section
+            yield b"%s/%d" % (bytes(path), number), section
 
 
 def checksums() -> Pairs:
