@@ -205,6 +205,10 @@ class IndexView[K, V](_IndexView[K, V], Questions):
             return self._view._codec.pair_of(pair)
         return None
 
+    def __contains__(self, item: object) -> bool:
+        """Refuse `in`, which would otherwise scan the keys, and deny a value that the index has."""
+        raise UsageError("`in` does not work on an index", hint="find(...) returns None unless a record has the values")
+
     def __len__(self) -> int:
         return self.count()
 

@@ -25,7 +25,7 @@ class Refusals:
             with contextlib.suppress(*REFUSALS, RecursionError):
                 return encode(converted(item, python_scalar))
         message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
-        raise UsageError(message, hint="see what typed() was given") from error
+        raise UsageError(message, hint=f"give it the types that the view's {what}= names") from error
 
     def undecodable_key(self, key: bytes, error: Exception) -> SchemaMismatch:
         """Return the error for a stored key that the view's type does not fit."""

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -69,13 +70,25 @@ def _replacer(kind: Any) -> Callable[..., Any]:
         serialized = {field.name for field in described if any(each.name == "any" for each in field.type.nested())}
         return functools.partial(_validated_copy, serialized)
     if dataclasses.is_dataclass(kind):
+        if getattr(kind, "__replace__", dataclasses.replace).__module__ != dataclasses.__name__:  # the class's own
+            return copy.replace
         fields = dataclasses.fields(kind)
-        if not all(field.init for field in fields):
-            return _assigned_copy
-        return functools.partial(_constructed_copy, [field.name for field in fields])
+        names = [field.name for field in fields]
+        if all(field.init for field in fields) and _takes(kind, names):
+            return functools.partial(_constructed_copy, names)
+        return _assigned_copy
     if any(not field.init or field.alias != field.name for field in getattr(kind, "__attrs_attrs__", ())):
         return _assigned_copy
     return copy.replace
+
+
+def _takes(kind: Any, names: list[str]) -> bool:
+    """Return True if the constructor can be called with these keywords. A dataclass may define its own."""
+    try:
+        inspect.signature(kind.__init__).bind(None, **dict.fromkeys(names))
+    except TypeError:
+        return False
+    return True
 
 
 def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:

@@ -1,16 +1,25 @@
 """Applies a program's upgrade functions to stored records. Pure, apart from what those functions do."""
 
+import functools
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
+from nokv._ext.typed.kinds import Misfit, split_array, split_object
 from nokv._ext.typed.rows import RowCodec
 from nokv.api.aliases import without_alias
 from nokv.api.schema.layouts import layout_codec
 from nokv.api.schema.model import SCALARS, Layout, Outdated, Type
+from nokv.api.schema.spellings import compile_type
 from nokv.errors import SchemaMismatch
 
 type Function = Callable[[Any], Any]
+
+_USUAL_CLASSES: dict[str, type] = {"int": int, "float": float, "bool": bool, "decimal": str}
+"""The class that each of these types has in parsed JSON, if a program has written it."""
+_ANY = Type("any")
+_compiled = functools.lru_cache(maxsize=64)(compile_type)
 
 
 class Upgrade:
@@ -70,19 +79,64 @@ class Upgrade:
 
 
 def _loader(layout: Layout, parse: Function) -> Callable[[bytes], Any]:
-    """Return a function that gives the stored fields of a value, with the defaults of those that it lacks."""
+    """Return a function that gives the stored fields of a value, with the defaults of those that it lacks.
+
+    They are as their class would write them, even if an import has stored "450" for 450, or "" for None."""
     if layout.form != "json":
         return layout_codec(layout).decode
+    is_unusual = _unusual_test(layout.type)
 
     def loaded(data: bytes) -> Any:
         try:
-            return parse(data)
+            value = parse(data)
         except ValueError:  # An imported record may have NaN, which only Python's own parser takes.
-            return json.loads(data)
+            value = json.loads(data)
+        return _respelled(layout.type, data) if is_unusual is not None and is_unusual(value) else value
 
     if not any(field.default for kind in layout.type.nested() for field in kind.fields):
         return loaded
     return lambda data: _with_defaults(layout.type, loaded(data))
+
+
+def _unusual_test(kind: Type) -> Callable[[Any], bool] | None:
+    """Return a function that tells whether parsed JSON may need `_respelled`, or None if this type never does."""
+    if (usual := _USUAL_CLASSES.get(kind.name)) is not None and not kind.is_optional:
+        return lambda value: type(value) is not usual
+    if kind.name in ("any", "bytes", "utf8") or (kind.name == "str" and not kind.members):
+        return None
+    if usual is not None:
+        return lambda value: value == "" or (value is not None and type(value) is not usual)
+    item_test = None if kind.items is None else _unusual_test(kind.items)
+    tests = [(field.stored, test) for field in kind.fields if (test := _unusual_test(field.type)) is not None]
+
+    def is_unusual(value: Any) -> bool:
+        if type(value) is dict:
+            for name, test in tests:
+                if name in value and test(value[name]):
+                    return True
+            return item_test is not None and any(map(item_test, value.values()))
+        if type(value) is list:
+            return item_test is not None and any(map(item_test, value))
+        return bool(value == "")
+
+    return is_unusual if tests or item_test is not None or kind.is_optional else None
+
+
+def _respelled(kind: Type, data: bytes) -> Any:
+    """Parse JSON, and convert its numbers, booleans and empty cells by their types."""
+    if kind.name in ("record", "dict") and (members := split_object(data)) is not None:
+        types = {field.stored: field.type for field in kind.fields}
+        return {name: _respelled(kind.items or types.get(name, _ANY), item) for name, item in members.items()}
+    if kind.items is not None and (items := split_array(data)) is not None:
+        return [_respelled(kind.items, item) for item in items]
+    if kind.name in _USUAL_CLASSES or data == b'""':
+        with suppress(Misfit):  # The program's function may be meant to correct such a value.
+            value = _compiled(kind).load(data)
+            if value is None:
+                return None
+            if kind.name in _USUAL_CLASSES:
+                return _USUAL_CLASSES[kind.name](value)
+    return json.loads(data)
 
 
 def _with_defaults(kind: Type, value: Any) -> Any:

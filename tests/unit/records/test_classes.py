@@ -3,8 +3,9 @@
 import enum
 import pickle
 import threading
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from dataclasses import dataclass, field, replace
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from typing import NamedTuple, NotRequired, TypedDict
 
 import pydantic
@@ -146,6 +147,36 @@ def test_patch_keeps_the_fields_that_the_constructor_does_not_take(db):
     assert pages.patch(1, hits=6).hits == 6
 
 
+def test_patch_works_with_the_methods_that_a_dataclass_defines_itself(db):
+    @dataclass
+    class Counted:
+        title: str
+        edits: int = 0
+
+        def __replace__(self, **changes):
+            return replace(self, edits=self.edits + 1, **changes)
+
+    @dataclass
+    class Brief:
+        id: int
+        title: str
+
+        def __init__(self, title):
+            self.id, self.title = 0, title
+
+    counted = db.declare("counted", key=int, value=Counted)
+    assert counted.patch(counted.add(Counted("old")), title="new") == Counted("new", 1)
+    briefs = db.declare("briefs", key="id", value=Brief)
+    assert vars(briefs.patch(briefs.add(Brief("old")), title="new")) == {"id": 1, "title": "new"}
+
+
+def test_an_index_refuses_the_operator_in(db):
+    issues = db.declare("issues", key="id", value=Issue, indexes={"project": "project"})
+    issues.add(issue(1))
+    with pytest.raises(nokv.UsageError, match="find"):
+        assert issue(1).project in issues.index("project")
+
+
 def test_patch_does_not_decode_a_field_of_a_model_again(db):
     class Upload(pydantic.BaseModel):
         content: pydantic.Base64Bytes
@@ -185,6 +216,50 @@ def test_an_upgrade_refuses_a_field_that_the_new_class_would_ignore(db):
         db.declare("boxes", key="id", value=Cube, version=2, upgrade={2: lambda old: old | {"egde": old["side"]}})
     cubes = db.declare("boxes", key="id", value=Cube, version=2, upgrade={2: lambda old: old | {"edge": old["side"]}})
     assert cubes[1] == Cube(1, 2.0)
+
+
+@pytest.mark.parametrize(
+    ("name", "stored", "given"),
+    [
+        ("grams", '"12"', 12),
+        ("grams", "12.0", 12),
+        ("span", '"1.5"', 1.5),
+        ("alive", '"false"', False),
+        ("price", "12345678901234567.10", "12345678901234567.10"),
+        ("price", '""', None),
+        ("seen", '""', None),
+        ("size", '""', None),
+        ("note", '""', ""),
+        ("eggs", '{"2026": [1, "2"]}', {"2026": [1, 2]}),
+        ("box", '{"id": "3", "side": "2"}', {"id": 3, "side": 2.0}),
+    ],
+)
+def test_an_upgrade_gets_an_imported_field_as_the_class_would_write_it(db, name, stored, given):
+    @dataclass
+    class Nest:
+        id: int
+        side: float
+
+    @dataclass
+    class Bird:
+        grams: int = 0
+        span: float = 0.0
+        alive: bool = True
+        price: Decimal | None = None
+        seen: date | None = None
+        size: Size | None = None
+        note: str | None = None
+        eggs: dict[str, list[int]] = field(default_factory=dict)
+        box: Nest | None = None
+
+    def checked(old):
+        assert repr(old[name]) == repr(given)
+        return old
+
+    birds = db.declare("birds", key=str, value=Bird)
+    birds.raw[b"a"] = f'{{"{name}": {stored}}}'.encode()
+    before = birds["a"]
+    assert db.declare("birds", key=str, value=Bird, version=2, upgrade={2: checked})["a"] == before
 
 
 def test_a_model_may_rename_the_fields_of_a_dataclass_in_it(db):
