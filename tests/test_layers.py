@@ -48,6 +48,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/bulk.py",
         "nokv/client/cluster_backend.py",
         "nokv/client/counters.py",
+        "nokv/client/joined.py",
         "nokv/client/declarations.py",
         "nokv/client/direct.py",
         "nokv/client/engines/etcd_members.py",

@@ -16,7 +16,7 @@ from __future__ import annotations  # noqa: TID251 - public signatures name type
 import contextlib
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, cast, overload
@@ -397,12 +397,7 @@ class AsyncWrites(AsyncReads):
         writes = self._writes(backend)
         if isinstance(writes, Backend):
             return await together()
-        return await writes.either(
-            together,
-            lambda: self._atomically(
-                lambda txn, family: txn.increment(key, cast(Any, added), ttl_ms=ttl_ms, family=family), timeout_s
-            ),
-        )
+        return await writes.either(together, partial(together, declared=self))
 
     async def touch(
         self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: object = None, timeout_s: Timeout = None
@@ -654,6 +649,12 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     def _outside(self) -> contextlib.AbstractContextManager[None]:
         return Outside()
+
+    def _joined(self, function: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Awaitable[None]]:
+        """Return a function whose concurrent callers share one call of this one."""
+        from nokv.client.joined import JoinedCall
+
+        return JoinedCall(function)
 
     def _check_can_declare(self) -> None:
         if self.mode != "cluster":

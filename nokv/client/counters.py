@@ -5,7 +5,7 @@ that arrive while one commit is under way form the next one. Each caller gets th
 order of arrival.
 
 A store of a cluster adds decimal numbers and 64-bit integers itself, in one request. Counters of any other codec, and
-those of etcd and TiKV, need a transaction.
+those of a declared family, of etcd and of TiKV, need a transaction.
 """
 
 import asyncio
@@ -32,8 +32,9 @@ _Run = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 """Calls a function with a transaction and commits it, and repeats that after a conflict."""
 
 
-_Counter = tuple[bytes, float]
-"""A raw key and a timeout. Only the increments that agree in both share a commit."""
+_Counter = tuple[bytes, float, Any]
+"""A raw key, a timeout, and the handle of a declared family or None. Only the increments that agree in all three share
+a commit."""
 
 
 Increment = tuple[Keyspace, bytes, Addition, int | None]
@@ -68,14 +69,14 @@ class Counters:
         self._waiting: dict[_Counter, list[_Call]] = {}  # has an entry while a task serves that counter
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def increment(self, increment: Increment, timeout_s: float, run: _Run) -> Any:
-        """Return the sum after its commit.
+    async def increment(self, increment: Increment, timeout_s: float, run: _Run, declared: Any = None) -> Any:
+        """Return the sum after its commit. `declared` is the family's handle, if the commit has to check its version.
 
         A call that is cancelled before its commit has begun has no effect. A later one may have, but before
         the client's next writes.
         """
         space, key, _, _ = increment
-        counter = space.wrap(key), timeout_s
+        counter = space.wrap(key), timeout_s, declared
         result = asyncio.get_running_loop().create_future()
         call = increment, result
         if counter in self._waiting:
@@ -128,10 +129,11 @@ class Counters:
 
     async def _outcomes(self, counter: _Counter, increments: list[Increment], run: _Run) -> list[Any]:
         """Commit the increments together, and return the result or the error of each."""
+        _, _, declared = counter
         try:
-            outcomes = await self._add_in_store(counter, increments)
+            outcomes = await self._add_in_store(counter, increments) if declared is None else None
             if outcomes is None:
-                outcomes = list(await run(partial(_add_in_transaction, increments)))
+                outcomes = list(await run(partial(_add_in_transaction, increments, declared)))
         except NoKVError as error:
             return [copy(error) for _ in increments]  # Each caller adds its own traceback.
         except Exception as error:  # The callers must not wait forever.
@@ -140,7 +142,7 @@ class Counters:
 
     async def _add_in_store(self, counter: _Counter, increments: list[Increment]) -> list[Any] | None:
         """Return each sum, or None if the store has written nothing because it cannot make these additions."""
-        raw, timeout_s = counter
+        raw, timeout_s, _ = counter
         deadline = self._deadlines.deadline(timeout_s)
         _, _, _, ttl_ms = increments[0]  # Only the first one can create the counter.
         stored = await self._add(raw, [addition for _, _, addition, _ in increments], ttl_ms, deadline)
@@ -164,11 +166,13 @@ def _answer(calls: list[_Call], outcomes: list[Any]) -> None:
             result.set_result(outcome)
 
 
-async def _add_in_transaction(increments: list[Increment], txn: Any) -> list[Any]:
+async def _add_in_transaction(increments: list[Increment], declared: Any, txn: Any) -> list[Any]:
     outcomes = []
     for space, key, addition, ttl_ms in increments:
         try:
-            outcomes.append(await txn.increment(key, addition, ttl_ms=ttl_ms, family=space))
+            outcomes.append(
+                await txn.increment(key, addition, ttl_ms=ttl_ms, family=space if declared is None else declared)
+            )
         except Exception as error:
             # An error such as a conflict or a timeout concerns the whole transaction.
             if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):

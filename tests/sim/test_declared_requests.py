@@ -89,6 +89,45 @@ def test_writes_and_pages_with_indexes_take_two_requests_in_a_row():
     assert found == dict.fromkeys(found, 2)
 
 
+@pytest.mark.parametrize("stride", [0, 1, 5000])
+def test_most_adds_reserve_no_numbers(stride):
+    async def script(stage: Stage) -> list[int]:
+        db, _ = await divided(stage, ["group"])
+        items, rounds = await declare_items(db, []), db.backend.sender.pool.tracer
+        keys = [stride * (10_000 + number) for number in range(16)]
+        return [await rounds.of(partial(items.add, Item(key, "b", 1))) for key in keys]
+
+    found = play(script)
+    assert found.count(2) >= 11 and max(found) <= 6
+
+
+@pytest.mark.parametrize("first_key", [0, 1 << 60])
+def test_concurrent_adds_reserve_their_numbers_together(first_key):
+    async def script(stage: Stage) -> None:
+        db, _ = await divided(stage, ["group"])
+        items, rounds = await declare_items(db, []), db.backend.sender.pool.tracer
+        records = [Item(first_key and first_key + number, "b", 1) for number in range(30)]
+        assert await rounds.of(lambda: asyncio.gather(*map(items.add, records))) < 40
+        assert await items.count() == 40
+        assert first_key < await (await declare_items(db, [])).add(Item(0, "c", 1)) < first_key + 1000
+
+    play(script)
+
+
+def test_concurrent_increments_of_a_declared_counter_share_a_commit():
+    async def script(stage: Stage) -> None:
+        db, _ = await divided(stage, [])
+        hits, sums = await db.declare("hits", key=str, value=int), []
+
+        async def hit() -> None:
+            sums.extend(await asyncio.gather(*(hits.increment("home") for _ in range(30))))
+
+        assert await db.backend.sender.pool.tracer.of(hit) < 10
+        assert sums == list(range(1, 31))
+
+    play(script)
+
+
 def test_a_page_has_a_record_that_has_entered_it_after_the_guess():
     async def script(stage: Stage) -> None:
         db, items = await divided(stage, ["group"])
