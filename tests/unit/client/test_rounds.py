@@ -199,6 +199,27 @@ async def followers_and_readers(stage, seed=1, count=15):
     assert await clients[0].get_many([A, Z]) == [b"%d" % done] * 2
 
 
+async def a_key_taken_during_a_wait(stage):
+    """A write has waited for the locks of one commit. It does not wait ticks for those that were taken meanwhile."""
+    db, other, loop = await stage.client(), await stage.client(), asyncio.get_running_loop()
+    stage.sim.links.delay = lambda: 0.0002
+    cleanup, later_keys = stage.leader().node.store.cleanup, [B, Z + b"2"]
+    await db.put_many({A: b"0", Z: b"0"})
+    first, resumes = cleanup.commits[A], []
+    schedule, cleanup._schedule = cleanup._schedule, resumes.append
+    waiting = asyncio.create_task(db.put_many(dict.fromkeys([A, *later_keys], b"last")))
+    while not resumes:
+        await asyncio.sleep(0.001)
+    await other.run(adding(*later_keys))
+    assert first.urgent and stage.locks() == later_keys
+
+    cleanup._schedule, began_s = schedule, loop.time()
+    schedule(*resumes)
+    await waiting
+    assert loop.time() - began_s < 0.05
+    assert await other.get_many([A, *later_keys]) == [b"last"] * 3
+
+
 async def own_locks(stage):
     """No request meets the locks of a finished commit, although they stay until the next tick."""
     db = await stage.client()
@@ -551,6 +572,7 @@ async def expect_behind_a_slow_coordinator(stage):
         riding,
         the_same_keys_again,
         followers_and_readers,
+        a_key_taken_during_a_wait,
         own_locks,
         outcomes_stay_for_the_last_key,
         cleanup_follows_a_split,

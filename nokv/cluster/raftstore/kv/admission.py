@@ -419,6 +419,7 @@ class Admission:
 
         def resume() -> None:
             if request.deadline_ns > self._runtime.now_ns():
+                self._cleanup.hurry(spanning.blocked_keys())  # Other commits may have taken further keys meanwhile.
                 spanning.submit()
             else:
                 request.reply(request, DeadlineExceeded("the deadline passed before anything was proposed"), b"", 0)
