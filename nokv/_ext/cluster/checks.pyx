@@ -25,6 +25,7 @@ ITEMS_MAX = 2048                        # Further reads go into another check.
 cdef enum:
     PROBE_TICKS = 20                    # The processes are ranked again after this many ticks, if there are reads.
     OVERDUE_TICKS = 2                   # A check is given up at its second tick, so it has had at least one whole tick.
+    TRIP_TICKS_MAX = 2                  # It has as many more as the probe of its process took, up to this number.
     HEAD_BYTES = 9                      # the kind and the number
     PROBE_NUMBER = 0                    # the number of every probe; other checks are numbered from 1
     MEMBER_AT = 8                       # an item has the group, the member and the term, in eight bytes each
@@ -114,6 +115,8 @@ cdef class LeaderChecks:
     cdef uint64_t _ticks, _last_number
     cdef list _ranked                   # the processes that answer, the fastest first
     cdef set _probed                    # the processes that this round of probes has included so far
+    cdef dict _probed_at                # by process: the tick of its last probe
+    cdef dict _trip_ticks               # by process: the ticks that passed until it answered a probe
     cdef list _unsent_probes            # the processes whose probe is not sent yet
     cdef Py_ssize_t _probes_answered    # in this round of probes, which is the rank of the next process that answers
     cdef dict _plans                    # by group
@@ -125,6 +128,8 @@ cdef class LeaderChecks:
         self._process_of = process_of
         self._ranked = []
         self._probed = set()
+        self._probed_at = {}
+        self._trip_ticks = {}
         self._unsent_probes = []
         self._plans = {}
         self._open = {}
@@ -156,6 +161,7 @@ cdef class LeaderChecks:
         for process in members:
             if process is not None and process not in self._probed:
                 self._probed.add(process)
+                self._probed_at[process] = self._ticks
                 self._unsent_probes.append(process)
                 self.has_questions = True
         needed = len(membership.incoming) // 2
@@ -210,6 +216,7 @@ cdef class LeaderChecks:
 
     cdef _rank(self, process):
         """Place a process that has answered a probe behind those that have answered theirs earlier."""
+        self._trip_ticks[process] = min(self._ticks - self._probed_at.get(process, self._ticks), TRIP_TICKS_MAX)
         ranked = [other for other in self._ranked if other != process]
         ranked.insert(self._probes_answered, process)
         self._probes_answered += 1
@@ -243,5 +250,8 @@ cdef class LeaderChecks:
             self._plans.clear()
             self._probed.clear()
             self._probes_answered = 0
-        overdue = [check for check in self._sent.values() if self._ticks - check.tick >= OVERDUE_TICKS]
-        return [read for check in overdue for process in check.unanswered for read in self.give_up(process)]
+        silent = []
+        for check in self._sent.values():
+            waited = self._ticks - check.tick
+            silent += [process for process in check.unanswered if waited >= OVERDUE_TICKS + self._trip_ticks[process]]
+        return [read for process in silent for read in self.give_up(process)]

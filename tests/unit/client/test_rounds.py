@@ -483,8 +483,8 @@ async def round_trips(stage):
             began_s = loop.time()
             await call()
             times_s.append(loop.time() - began_s)
-        # A few calls in every two seconds take a round trip more, which is up to half of them at this pace.
-        assert round(sorted(times_s[4:])[2] / 0.06) <= most, times_s
+        # This is the median, because one commit in every two seconds fetches new ids.
+        assert round(sorted(times_s[4:])[4] / 0.06) <= most, times_s
 
 
 async def a_distant_coordinator(stage):

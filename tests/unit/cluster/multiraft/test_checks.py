@@ -75,6 +75,18 @@ def test_reads_go_on_when_the_asked_process_dies():
         assert len(read(cluster, b"at once", TICK_S)) == 8
 
 
+@pytest.mark.parametrize("trip_ticks", [1.3, 2.6])
+def test_the_check_of_a_distant_process_is_not_given_up(trip_ticks):
+    cluster = led_by_one(groups=1)
+    cluster.network.delay_s = (trip_ticks * TICK_S / 2,) * 2
+    cluster.loop.run_for(20 * TICK_S)
+    assert read(cluster, b"with the next probes", 10 * TICK_S) == [1]
+    sent = spy(cluster.nodes[1])
+    for number in range(10):
+        assert read(cluster, b"%d" % number, (trip_ticks + 0.1) * TICK_S) == [1]
+    assert len(sent) == 10
+
+
 def test_processes_that_ignore_checks_are_asked_through_raft():
     cluster = led_by_one()
     for number in (2, 3):
