@@ -82,8 +82,10 @@ class Thrift:
         self._held_bytes += size_bytes
 
         held_enough = self._held_fast_ticks >= state.config.held_fast_ticks_max or self._held_bytes > HELD_BYTES_MAX
+        # A release by a tick would not show which members are fastest now, as that of a new entry does.
+        is_nearly_due = self.held_ticks >= state.config.election_ticks * 3 // 4
         membership_may_change = state.pending_conf_index > state.log.applied
-        if first_after_pause or held_enough or membership_may_change:
+        if first_after_pause or held_enough or is_nearly_due or membership_may_change:
             self.release()
             return ()
         if proposer_id in self.spared:

@@ -478,3 +478,14 @@ def test_the_groups_of_one_cycle_spare_the_same_process() -> None:
         cluster.loop.run_for(TICK_S / 5)
     assert [len(machine.applied) for machine in leader.machines.values()] == [6] * 4
     assert sorted(cluster.nodes[node_id].log.syncs for node_id in (2, 3)) == [0, 5]
+
+
+def test_a_slow_writer_is_not_left_with_a_follower_that_has_become_slower() -> None:
+    cluster, leader = store_like(groups=1)
+    leader.host.node(1).spare_instead([3])
+    network = cluster.nodes[2].host._network
+    network.send = lambda to, messages, send=network.send: cluster.loop.call_later(0.0005, send, to, messages)
+    for i in range(20):
+        leader.host.propose(1, b"%d" % i)
+        cluster.loop.run_for(0.7 * TICK_S)
+    assert list(leader.host.node(1).core.replication.thrift.spared) == [2]

@@ -186,9 +186,10 @@ def renew(cluster, *members):
 
 def test_the_drivers_heartbeats_replace_rafts_until_the_proposals_stop(busy):
     cluster, messages = busy(appends_as_heartbeats=True), 0
-    for _ in range(30):
-        cluster.propose(b"a")
-        renew(cluster, 3)
+    for tick in range(30):
+        if tick % 10 < 7:  # A later proposal would release the entries itself.
+            cluster.propose(b"a")
+        renew(cluster, 2, 3)
         messages += count(cluster, cluster[1].raw.tick)
         cluster.tick(only=(2, 3))
         assert max(missing(cluster)) < 10
