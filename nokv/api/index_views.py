@@ -74,7 +74,9 @@ class _IndexView[K, V]:
             raise UsageError(
                 f"find takes a value for each field of the index: {', '.join(self._index.definition.fields)}"
             )
-        return self._index.query(None, None, values, None, False, 1, "pairs")
+        # Many records may lack a unique value. The look-up of a missing token must not find one of them.
+        names_none = values[0] is None and self._index.definition.unique and all(each is None for each in values)
+        return self._index.query(None, None, values, None, False, 0 if names_none else 1, "pairs")
 
     def __repr__(self) -> str:
         return f"<index {self.name!r} of {self._view!r}>"

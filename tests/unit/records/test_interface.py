@@ -316,3 +316,21 @@ async def test_every_handle_states_whether_its_stores_can_summarize(db, stores):
             assert handle._can_summarize == (stores.kind == "cluster")
         for handle in (batch, txn, txn.family(family)):
             assert not handle._can_summarize
+
+
+@dataclass
+class Account:
+    id: int
+    token: str | None
+    team: str | None = None
+
+
+async def test_a_missing_unique_value_finds_no_record(db):
+    indexes = {"token": nokv.Index("token", unique=True), "both": nokv.Index("token", "team", unique=True)}
+    accounts = await resolved(db.declare("accounts", key="id", value=Account, indexes=indexes | {"team": "team"}))
+    await resolved(accounts.put_many({1: Account(1, None), 2: Account(2, None, "web")}))
+    assert await resolved(accounts.index("token").find(None)) is None
+    assert await resolved(accounts.index("both").find(None, None)) is None
+    assert await resolved(accounts.index("both").find(None, "web")) == (2, Account(2, None, "web"))
+    assert await resolved(accounts.index("team").find(None)) == (1, Account(1, None))
+    assert await keys_of(accounts.index("token"), prefix=(None,)) == [1, 2]
