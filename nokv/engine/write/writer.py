@@ -135,7 +135,12 @@ class Writer(WritePort):
 
     def admit(self, store: Any, batch: WriteBatch, arrival: int = 0) -> int:
         claims: Claims = store._claims
-        return arrival if claims.is_empty or self.is_nested() else claims.admit(store, batch, arrival)
+        if claims.is_empty:
+            return arrival
+        self._access.check_writable(store)  # Refuse before waiting: in the child of a fork, no thread ends the claims.
+        if self.is_nested():  # a nested write must not wait
+            return arrival
+        return claims.admit(store, batch, arrival)
 
     def write_kept(self, store: WritableStore, batch: WriteBatch, sync: bool | None, log: bool) -> None:
         write_kept(store, batch, sync, log)

@@ -54,6 +54,35 @@ db.flush()
         assert db.check()
 
 
+def test_a_childs_write_is_refused_without_waiting_for_a_call_with_priority_in_its_parent(tmp_path: Path) -> None:
+    program = """
+import os, signal, sys, nokv
+from contextvars import Context
+from nokv._ext.base.scopes import current_rank
+from nokv.api import losses
+
+losses.WASTED_S, losses.HOLD_S = 0, 300
+db = nokv.open(sys.argv[1], durability="process")
+
+def write_in_child():
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    signal.alarm(20)
+    try: db.put(b"k", b"child")
+    except nokv.Forked: os._exit(0)
+    os._exit(1)
+
+def lose_until_it_has_priority(txn):
+    txn.get(b"k")
+    txn.put(b"result", b"")
+    return Context().run(write_in_child) if current_rank(db) else Context().run(db.put, b"k", b"1")
+
+assert db.run(lose_until_it_has_priority, attempts_max=40) == 0
+"""
+    done = run(program, tmp_path / "db")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_a_child_of_plyvels_face_reads_and_cannot_write(tmp_path: Path) -> None:
     program = """
 import os, sys
