@@ -65,7 +65,7 @@ cdef enum:
     SCOUTS = 8                      # the number of stretches that are prefetched side by side
     SCOUTS_LEAD = 48                # the scouts stay this many nodes ahead of their cursor
     NEAR_BYTES = 1024               # the processor prefetches a node by itself if it follows within this distance
-    RADIX_BYTES_MAX = 128           # a radix sort looks at this much of the keys, which bounds its recursion
+    RADIX_DEPTH_MAX = 8             # keys whose heads are still equal after this many radix sorts go to the merge sort
     INSERTION_RUN = 8               # the merge sort begins with runs of this length
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
@@ -457,7 +457,7 @@ cdef struct Counts:                 # for a radix sort; all levels of the recurs
 
 cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count, Counts* scratch) noexcept nogil:
     """Sort by the heads alone, with a radix sort that uses `spare` as the second buffer. Return the buffer that has the result."""
-    cdef uint64_t i, j, differing = 0
+    cdef uint64_t i, differing = 0
     cdef uint32_t total, bucket_size
     cdef int byte, digit
     cdef SortItem* sorted_items
@@ -489,61 +489,23 @@ cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count, C
         items = sorted_items
     return items
 
-cdef SortItem* _sort_from(SortItem* items, SortItem* spare, uint64_t count, size_t start, Counts* scratch) noexcept nogil:
-    """Like `_sort`, for items whose heads begin at the byte `start` of their keys. It changes the heads.
-
-    Keys with equal heads, such as paths or the entries of an index, are sorted by their next eight bytes in the same way. That
-    visits each node once for each such step, where a comparison of whole keys visits two."""
-    cdef SortItem* run
-    cdef uint64_t first = 0, end, i
-    cdef Node* node
-    if count < RADIX_MIN or start >= RADIX_BYTES_MAX:
-        return _sort(items, spare, count)
-    if _sort_by_head(items, spare, count, scratch) == spare:
-        items, spare = spare, items
-    start += 8
-    while first < count:
-        end = first + 1
-        while end < count and items[end].head == items[first].head:
-            end += 1
-        if end - first > 1:
-            for i in range(first, end):
-                if i % YIELD_EVERY == YIELD_EVERY - 1:
-                    nokv_pass()
-                node = items[i].node
-                items[i].head = _head(node_key(node), node_key_size(node), start)
-            run = _sort_from(items + first, spare + first, end - first, start, scratch)
-            if run != items + first:
-                memcpy(items + first, run, (end - first) * sizeof(SortItem))
-        first = end
-    return items
-
 cdef size_t _common_prefix(Node* a, Node* b, size_t most) noexcept nogil:
     """Return the length of the common prefix of both keys, up to `most`."""
     cdef size_t k = 0
     most = min(most, min(node_key_size(a), node_key_size(b)))
+    while k + 8 <= most and memcmp(node_key(a) + k, node_key(b) + k, 8) == 0:    # compiles to one comparison
+        k += 8
     while k < most and node_key(a)[k] == node_key(b)[k]:
         k += 1
     return k
 
-cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcept nogil:
-    """Sort the `count` pending nodes from `latest` on, and return them within `items`, which has room for twice as many."""
-    cdef uint64_t i = count
-    cdef size_t common
-    cdef Node* node = latest
-    cdef Node* first
-    cdef Counts scratch
-    while i > 0:                        # in insertion order, which may be sorted already
-        i -= 1
-        if i % YIELD_EVERY == YIELD_EVERY - 1:
-            nokv_pass()
-        items[i].node = node
-        node = node_before(node)
-    first = items[0].node
-
-    # Guess the common prefix from the oldest and the newest key, which saves a pass over the nodes.
-    common = _common_prefix(first, latest, node_key_size(first))  # the loop corrects it
-    i = 0
+cdef void _set_heads(SortItem* items, uint64_t count) noexcept nogil:
+    """Set the head of each item, after the prefix that all their keys share."""
+    cdef Node* first = items[0].node
+    cdef Node* node
+    cdef uint64_t i = 0
+    # Guess the common prefix from the first and the last key, which saves a pass over the nodes. The loop corrects it.
+    cdef size_t common = _common_prefix(first, items[count - 1].node, node_key_size(first))
     while i < count:
         if i % YIELD_EVERY == YIELD_EVERY - 1:
             nokv_pass()
@@ -556,7 +518,42 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
             node = first
         items[i].head = _head(node_key(node), node_key_size(node), common)
         i += 1
-    return _sort_from(items, items + count, count, common, &scratch)
+
+cdef SortItem* _sort_by_key(SortItem* items, SortItem* spare, uint64_t count, int depth, Counts* scratch) noexcept nogil:
+    """Like `_sort`, for items whose heads need not be set. `depth` is the level of the recursion.
+
+    Keys with equal heads, such as paths or the entries of an index, get new heads after the longer prefix that they share, and are
+    sorted in the same way. That visits each node once for each such step, where a comparison of whole keys visits two."""
+    cdef SortItem* run
+    cdef uint64_t first = 0, end
+    _set_heads(items, count)
+    if count < RADIX_MIN or depth == RADIX_DEPTH_MAX:
+        return _sort(items, spare, count)
+    if _sort_by_head(items, spare, count, scratch) == spare:
+        items, spare = spare, items
+    while first < count:
+        end = first + 1
+        while end < count and items[end].head == items[first].head:
+            end += 1
+        if end - first > 1:
+            run = _sort_by_key(items + first, spare + first, end - first, depth + 1, scratch)
+            if run != items + first:
+                memcpy(items + first, run, (end - first) * sizeof(SortItem))
+        first = end
+    return items
+
+cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcept nogil:
+    """Sort the `count` pending nodes from `latest` on, and return them within `items`, which has room for twice as many."""
+    cdef uint64_t i = count
+    cdef Node* node = latest
+    cdef Counts scratch
+    while i > 0:                        # in insertion order, which may be sorted already
+        i -= 1
+        if i % YIELD_EVERY == YIELD_EVERY - 1:
+            nokv_pass()
+        items[i].node = node
+        node = node_before(node)
+    return _sort_by_key(items, items + count, count, 0, &scratch)
 
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil:
     """Sort the `count` pending nodes from `latest` on and link them. `items` has room for twice as many."""

@@ -63,7 +63,7 @@ LOG_BUFFERS_MAX = 3  # even a small memtable is flushed when its log is this man
 
 
 class RoomPort(Protocol):
-    """The first call of the compiled write path when it cannot continue. A read-only directory needs only this."""
+    """The first call of the compiled write path when it cannot continue. A port may refuse every write here."""
 
     def make_room(self, store: WritableStore, size: int, deletes: bool, /) -> bool | None:
         """Wait until a record of `size` bytes and its operations fit. `size` is 0 if nothing is logged. `deletes` says

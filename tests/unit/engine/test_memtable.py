@@ -183,10 +183,11 @@ def test_a_flush_sorts_many_keys_of_any_shape(prefix: bytes) -> None:
 
 
 def test_a_flush_sorts_keys_that_share_long_prefixes_in_groups() -> None:
-    """Zero bytes look like the padding of a short key, and the radix sort does not reach past the longest prefix."""
+    """Zero bytes look like the padding of a short key. Keys that differ only in them outlast the radix sorts."""
     rng = random.Random(1)
     stems = [b"", b"a" * 9, b"a" * 9 + bytes(20), b"b" * 40, b"b" * 200]
     keys = {stem + bytes(rng.choices(b"\0\1\xff", k=rng.randrange(12))) for stem in stems for _ in range(1500)}
+    keys |= {b"c" + bytes(zeros) for zeros in range(600)}
     table = MemTable()
     for sequence, key in enumerate(rng.sample(sorted(keys), len(keys)), 1):
         table.insert(sequence, PUT, b"\0" + key, b"")
