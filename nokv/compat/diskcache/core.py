@@ -203,7 +203,7 @@ class Cache(FrontCore):
         # 4. Create the Disk, whose arguments are the settings that begin with "disk_".
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
         disk_settings = {key.removeprefix("disk_"): value for key, value in known.items() if key.startswith("disk_")}
-        self._disk = disk(self._directory, **disk_settings)
+        self._disk: Disk = disk(self._directory, **disk_settings)
         self._disk._pickles = self._pickles
 
         # 5. Prepare the statistics.
