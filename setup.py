@@ -45,7 +45,7 @@ RUNTIME = "nokv._ext.runtime.utility"
 
 # The default is -O2. A module's own entry overrides that of its group.
 LEVELS = {
-    # Every record of a view or of a store's scan, every pipelined Redis command, or every Raft entry passes through these.
+    # Every record of a view or a scan, every pipelined Redis command, or every Raft entry passes through these.
     "-O2": """
         typed.arrays typed.entries typed.fields typed.kinds typed.parts typed.rows typed.shapes cluster.command
         cluster.mvcc cluster.raftcodec redis.dispatch redis.heads redis.keyspace redis.parser redis.ranks redis.replies
