@@ -145,6 +145,8 @@ class Fingerprint:
         if cls is dict:
             return self._members(value)
         if parts is not None:
+            if cls.__name__ == "frozendict":  # Its part is a dict, which would count as mutable.
+                return f"frozendict({self._members(dict(value))},)"
             if not kind.is_mutable:
                 return f"{cls.__name__}({self._items(parts)})"
             items = [self._members(dict(value.items()))] if issubclass(cls, dict) else parts
