@@ -449,11 +449,15 @@ class DirectoryStore(Store):
     # -- healing ------------------------------------------------------------------------------------------------------
     def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
         """Open the database again after an error of `db`. Return True if the failed call should be repeated."""
-        symptoms = (Closed, Corruption, ReadOnly, Unavailable, Locked, NotFound, InvariantError, Busy)
-        if self.closed or not isinstance(error, symptoms) or isinstance(error, (Indeterminate, Malformed)):
+        if self.closed or not _may_be_damage(error):
             return False
-        if super().recover(db, error, attempt):
-            return True
+        try:
+            if super().recover(db, error, attempt):
+                return True
+        except NoKVError as again:  # It is the database that is missing, and not only the cache's family.
+            if not _may_be_damage(again):
+                raise
+            error = again
         with self.mutex:
             if self.closed:
                 return False
@@ -591,3 +595,9 @@ def _is_in_the_way(error: NoKVError) -> bool:
 def _caused_by(error: NoKVError, numbers: tuple[int, ...]) -> bool:
     """Return True if an error names one of these causes. The helper's errors arrive as text."""
     return any(os.strerror(number) in str(error) for number in numbers)
+
+
+def _may_be_damage(error: NoKVError) -> bool:
+    """Return True for the errors of a database that may have been damaged, removed or replaced."""
+    symptoms = (Closed, Corruption, ReadOnly, Unavailable, Locked, NotFound, InvariantError, Busy)
+    return isinstance(error, symptoms) and not isinstance(error, (Indeterminate, Malformed))

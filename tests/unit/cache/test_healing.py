@@ -130,6 +130,19 @@ def test_an_older_value_does_not_come_back_when_the_newest_log_file_is_removed(t
         assert cache.get("key") in (None, "new")
 
 
+@pytest.mark.parametrize("call", [lambda cache: cache.incr("n"), lambda cache: cache.get("n", 1)], ids=["incr", "get"])
+def test_a_lost_database_is_not_taken_for_a_dropped_family(path, call):
+    with nokv.Cache(path) as cache:
+        cache[300] = value(300)
+        database_of(cache._store.db).flush()  # The next call has to read the manifest again.
+        for pattern in ("CURRENT", "MANIFEST-*", "*.sst", "*.val"):  # as another process does after it has healed
+            for file in path.glob(pattern):
+                file.unlink()
+        assert call(cache) == 1
+        cache[301] = value(301)
+        assert cache[301] == value(301)
+
+
 def test_a_lost_value_file_costs_only_its_entries(path):
     next(file for file in path.glob("*.val") if value(0) in file.read_bytes()).unlink()
     with nokv.Cache(path) as cache:
