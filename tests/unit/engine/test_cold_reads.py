@@ -221,7 +221,8 @@ def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_anot
 
 
 WARM_READS = """
-import sys, threading, time, nokv
+import sys, threading, time
+from nokv.engine.opening import open_frozen
 def other():
     global turns
     while True:
@@ -230,8 +231,11 @@ def other():
 turns = 0
 sys.setswitchinterval(1000)
 threading.Thread(target=other, daemon=True).start()
-with nokv.open(sys.argv[1], read_only=True) as db:
+with open_frozen(sys.argv[1]) as db:  # Following a writer lists the directory every 20 ms, without the GIL.
     before = turns
+    began = time.monotonic()
+    while time.monotonic() < began + 0.03:  # This is what a slow machine does to the loop below.
+        pass
     for number in range(0, 8000, 20):
         key = b"%05d" % number
         assert {read}
