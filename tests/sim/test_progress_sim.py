@@ -7,7 +7,7 @@ from tests.sim.cluster.progress import PROGRESS_MUTANTS
 from tests.sim.seeds import first_found, run_seed
 
 SEEDS = 300
-CI_SEEDS = 18
+CI_SEEDS = 10
 DEADLOCK_SEEDS = (182, 470, 576, 596)
 """In these, a commit that repeats its reads meets an earlier one that waits for its primary key."""
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from nokv.cluster.metaroot.events import RootLeft
+from tests.counts import rest_at_night
 from tests.sim.seeds import first_found, run_seed
 from tests.sim.site.mutants import SITE_MUTANTS
 from tests.sim.site.steps import Interrupt
@@ -69,8 +70,7 @@ def test_a_procedure_is_interrupted_after_each_change_and_repeated(episode: str,
         assert sim.counts["killed" if is_kill else "cancelled"] == 1
 
 
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("seed", range(2 * len(EPISODES)))
+@pytest.mark.parametrize("seed", rest_at_night(range(2 * len(EPISODES)), in_gate=len(EPISODES)))
 def test_seeds(seed: int) -> None:
     check(seed)
 

@@ -292,7 +292,7 @@ def watched(coordinators: list[str]) -> Iterator[None]:
     assert counted == list(range(1, len(counted) + 1))
 
 
-@pytest.mark.parametrize("old", [pytest.param("0.9.0", marks=pytest.mark.long(ci=True)), "0.8.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.9.0", "0.8.0"], indirect=True)
 def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
     (settings, _), (link, prepare, *_), _ = blocks("A rolling upgrade")
     link_old = link.replace("/new", "/old")

@@ -15,6 +15,7 @@ from nokv.engine.shared.maintainer import Maintainer
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.tree.versions import VersionSet
+from tests.counts import rest_at_night
 from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
 from tests.unit.engine.shared import takeover
@@ -214,11 +215,10 @@ def test_writes_go_on_while_a_closing_maintainer_finishes_a_compaction_that_was_
     assert dict(db) == model
 
 
-@pytest.mark.long(ci=True)
 @pytest.mark.alone
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("ending", ["kill", "close", "none"])
+@pytest.mark.parametrize("ending", rest_at_night(["kill", "close", "none"], in_gate=1))
 def test_four_writers_at_full_speed_never_wait_two_seconds(memory_path, ending):
     with MachineTime() as clock:
         result = takeover.run(memory_path / "data", takeover.Load(ending, rounds=40), clock.now)
