@@ -37,7 +37,10 @@ TITLE_LINES_MAX = 20
 """Maximum number of lines in which a hint looks for the header, if the first line may be a title."""
 NAMES_SHOWN_MAX = 20  # maximum number of fields or columns that a message lists
 DROP_HINT = "--key-column key stores whole rows as JSON; --drop-fields stores only the value"
-KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
+KEY_COLUMN_HINT = (
+    "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows; "
+    "for records: --family NAME, once your program has declared it"
+)
 # The stream decodes each byte that is invalid in its encoding to one of these surrogates.
 INVALID_BYTE = re.compile("[\udc80-\udcff]")
 

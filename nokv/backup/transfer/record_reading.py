@@ -40,6 +40,7 @@ from nokv.errors import UsageError
 PLANS_MAX = 256
 UUID_BYTES = 16
 RAW_HINT = "--raw takes a file of stored keys and values"
+_NUMBER_HINT = "an import gives no numbers: give each new row one that no record has, or call `add` in a program"
 _ROW_NUMBER = "\0"  # stands for the column of a part that --number-rows fills
 
 type Cells = dict[str, Any]
@@ -80,6 +81,7 @@ class RecordReader:
         if schema.value.type.fields:
             labels = (quote(field.stored).replace("%", "%%") for field in schema.value.type.fields)
             self._template = "{" + ",".join(f"{label}:%s" for label in labels) + "}"
+        self._numbered_fields = schema.key_fields if schema.key.form == "int" else ()
         self._wanted = self._column_names()
         self._readers = list(map(self._cell_reader, self._places))
         self._plans: dict[tuple[str, ...], _Plan | None] = {}
@@ -173,6 +175,8 @@ class RecordReader:
         items = []
         for place, wanted, column, read in zip(self._places, self._wanted, plan.columns, self._readers, strict=True):
             try:
+                if place.name in self._numbered_fields and (column is None or cells[column] in ("", None)):
+                    raise BadCell("is missing", _NUMBER_HINT)  # Its default would be the key of all such rows.
                 if column is not None:
                     items.append(read(cells[column]))
                 else:

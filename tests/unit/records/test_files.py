@@ -245,3 +245,23 @@ def test_key_columns_make_a_key_that_is_not_a_field(place, memory_path):
     assert run(["import", str(memory_path / "rows.csv"), "--db", place.address, *options]) == 0
     with place.open() as db:
         assert dict(db.declare("log", key=(str, int), value=Issue).scan()) == {("web", 0): issue(1)}
+
+
+@dataclass
+class Singer:
+    name: str
+    id: int = 0
+
+
+@pytest.mark.parametrize("text", ["name\nAda\n", "id,name\n,Ada\n,Grace\n"])
+def test_rows_without_a_number_do_not_share_the_default_as_their_key(place, memory_path, capsys, text):
+    with place.open() as db:
+        db.declare("singers", key="id", value=Singer)
+    (memory_path / "rows.csv").write_text(text, encoding="utf-8")
+    command = ["import", str(memory_path / "rows.csv"), "--db", place.address]
+    assert run([*command, "--family", "singers", "--keep-last"]) == 2
+    assert "gives no numbers" in capsys.readouterr().err
+    assert run(command) == 2
+    assert "--family NAME" in capsys.readouterr().err
+    with place.open() as db:
+        assert not db.family("singers").count()
