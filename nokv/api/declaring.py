@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Any
 
 from nokv._ext.typed.rows import RowCodec, encode_int
+from nokv.api.aliases import without_alias
 from nokv.api.derived import Change
 from nokv.api.hidden import check_not_hidden
 from nokv.api.schema import procedures
@@ -156,7 +157,10 @@ class Declared:
         self._is_numbered = schema.key.form == "int"
         self._key_of = _key_getter(schema, is_dict=hasattr(bare(arguments.value), "__required_keys__"))
         self._may_be_none = any(Paths(schema).place(name).type.is_optional for name in schema.key_fields)
-        self._key_position = _plain_position(schema)
+        self._has_constraint = self._is_numbered and any(
+            _is_annotated(annotation_at(arguments.value, name)) for name in schema.key_fields
+        )
+        self._key_position = None if self._has_constraint else _plain_position(schema)
 
     def index(self, name: str) -> IndexCodec:
         """Return the codec of an index. Raise NotFound if the family had none of this name at `declare`."""
@@ -209,9 +213,15 @@ class Declared:
             self._codec.value_bytes(record)  # This raises, and names the class that it expects.
             raise
         if self._is_numbered and not key:
-            if key is None and not self._may_be_none:
-                record = self._numbered(record, 0)
+            is_readable = self._may_be_none if key is None else not self._has_constraint
+            if not is_readable:  # `attempt` replaces this number, and may have to decode the record for that.
+                record = self._numbered(record, 1)
             key = None
+        elif key is None:
+            raise UsageError(
+                f"the key {self._schema.key_fields[0]!r} is None, and add makes up only keys of the type int",
+                hint="set the field, or give it a default_factory such as uuid.uuid4",
+            )
         return key, self._codec.value_bytes(record)
 
     def _numbered(self, record: Any, number: int) -> Any:
@@ -235,6 +245,14 @@ class Declared:
 
 def _add_unless_present(data: bytes, _key: bytes, stored: bytes | None) -> tuple[bytes, bool]:
     return (data, True) if stored is None else (stored, False)
+
+
+def _is_annotated(annotation: Any) -> bool:
+    """Return True if a type or a member of its union has notes, which may be constraints such as `gt=0`."""
+    annotation = without_alias(annotation)
+    if isinstance(annotation, typing.NewType):
+        return _is_annotated(annotation.__supertype__)
+    return typing.get_origin(annotation) is typing.Annotated or any(map(_is_annotated, typing.get_args(annotation)))
 
 
 def _plain_position(schema: Schema) -> int | None:

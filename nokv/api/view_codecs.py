@@ -42,7 +42,8 @@ class Codecs:
                 values = values._replace(
                     decode=decoder_for(self.known, values.decode, is_declared=key_fields is not None)
                 )
-        self._parts = keys, values, Refusals(keys.decode, without_alias(value)), copied
+        refusals = Refusals(keys.decode, without_alias(value), is_declared=key_fields is not None)
+        self._parts = keys, values, refusals, copied
         self.unguarded: RowCodec[Any, Any] = RowCodec(*self._parts)
         self.rows = self.unguarded
         self.zones: ZoneRule | None = None

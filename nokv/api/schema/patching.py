@@ -7,9 +7,17 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from nokv.api.refusals import abridged
 from nokv.api.schema.classes import type_of
 from nokv.api.schema.model import Type
 from nokv.errors import UsageError
+
+_INSTEAD_OF_OPTION = {
+    "sync": "patch it within a transaction that has sync=True",
+    "ttl": "touch changes the time to live",
+    "ttl_ms": "touch changes the time to live",
+}
+"""The hints for options that other writes have."""
 
 
 class Patcher:
@@ -35,9 +43,10 @@ def check_fields(kind: Type, fields: Mapping[str, Any]) -> None:
                 break
             if (field := found.field_named(step)) is None:
                 names = ", ".join(each.name for each in found.fields)
-                raise UsageError(
-                    f"there is no field {name!r}", hint=f"the fields are {names}" if names else "patch changes records"
-                )
+                hint = f"the fields are {names}" if names else "patch changes records"
+                if name in _INSTEAD_OF_OPTION:
+                    hint += f"; {_INSTEAD_OF_OPTION[name]}"
+                raise UsageError(f"there is no field {name!r}", hint=hint)
             found = field[1].type
 
 
@@ -59,7 +68,7 @@ def patched(record: Any, fields: Mapping[str, Any]) -> Any:
     try:
         return _replacer(record.__class__)(record, **changes)
     except (AttributeError, TypeError, ValueError) as error:
-        raise UsageError(f"{record!r:.100} cannot be given the fields {', '.join(changes)}: {error}") from error
+        raise UsageError(f"{abridged(record)} cannot be given the fields {', '.join(changes)}: {error}") from error
 
 
 @functools.lru_cache(maxsize=256)

@@ -6,12 +6,14 @@ import threading
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import NamedTuple, NotRequired, TypedDict
+from typing import Annotated, NamedTuple, NotRequired, TypedDict
 
+import msgspec
 import pydantic
 import pytest
 
 import nokv
+from nokv._ext.typed.rows import encode_int
 from nokv.api.schema import procedures
 from tests.unit.records.issues import INDEXES, START, Issue, issue
 
@@ -193,6 +195,66 @@ def test_a_field_that_follows_from_a_new_number_is_stored_and_indexed(db):
     pages = db.declare("pages", key="id", value=Page, indexes={"link": nokv.Index("link", unique=True)})
     assert [pages.add(Page(0, "a")), pages.add(Page(0, "a"))] == [1, 2]
     assert pages.index("link").find("/2/a") == (2, Page(2, "a"))
+
+
+class Ticket(pydantic.BaseModel):
+    id: int | None = pydantic.Field(None, ge=1000)
+
+
+class Voucher(msgspec.Struct):
+    id: Annotated[int, msgspec.Meta(ge=1000)] | None = None
+
+
+@pytest.mark.parametrize("kind", [Ticket, Voucher])
+def test_add_stores_no_number_that_the_class_could_not_read(db, kind):
+    records = db.declare("records", key="id", value=kind)
+    with pytest.raises(nokv.UsageError, match="1000"):
+        records.add(kind())
+    records.add(kind(id=1000))
+    number = records.add(kind())
+    assert dict(records) == {1000: kind(id=1000), number: kind(id=number)}
+
+
+@pytest.mark.parametrize("default", [0, None])
+def test_a_key_that_must_be_positive_gets_a_number(db, default):
+    class Visit(pydantic.BaseModel):
+        id: pydantic.PositiveInt = default
+
+    visits = db.declare("visits", key="id", value=Visit)
+    assert [visits.add(Visit()), visits.add(Visit())] == [1, 2]
+    assert visits[2] == Visit(id=2)
+
+
+def test_add_says_that_it_makes_up_only_numbers(db):
+    @dataclass
+    class Photo:
+        name: str | None = None
+
+    photos = db.declare("photos", key="name", value=Photo)
+    with pytest.raises(nokv.UsageError, match="the key 'name' is None"):
+        photos.add(Photo())
+    assert photos.add(Photo("")) == ""
+
+
+def test_a_record_that_only_the_class_refuses_can_be_corrected_as_the_hint_says(db):
+    accounts = db.declare("accounts", key="id", value=Account)
+    accounts.raw.put(encode_int(1), b'{"id": 1, "eMail": "ada@example.com", "credit": -1}')
+    with pytest.raises(nokv.SchemaMismatch, match="credit") as raised:
+        accounts.get(1)
+    assert "default" not in raised.value.hint and "put" in raised.value.hint
+    accounts.put(1, Account(id=1, eMail="ada@example.com"))
+    assert accounts[1].credit == 0
+
+
+def test_a_refused_patch_says_what_to_do(db):
+    issues = db.declare("issues", key="id", value=Issue)
+    issues.add(issue(1))
+    for option, instead in [("sync", "sync=True"), ("ttl", "touch"), ("pionts", "points")]:
+        with pytest.raises(nokv.UsageError, match=f"no field '{option}'") as raised:
+            issues.patch(1, **{option: 1})
+        assert instead in raised.value.hint
+    with pytest.raises(nokv.UsageError, match=r"^Issue\(id=1, .*\.\.\. cannot be stored"):
+        issues.patch(1, points="many")
 
 
 def test_a_key_within_a_generic_record_gets_a_number(db):
