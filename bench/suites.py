@@ -63,11 +63,26 @@ def real_set(folder: Path, name: str, rows: real_data.Rows) -> Workloads:
                 f"{name}, size (MB)": real_data.megabytes(Path(path)),
             }
 
+    # Each turn opens the directory anew, so that all turns find the same caches. It opens it for writing, because a
+    # read-only handle looks for a writer's changes by the clock, and valgrind would make that fifty times as frequent.
+    def get() -> Figures:
+        keys = [key for key, _ in rows[: real_data.GETS]]
+        with nokv.open(folder / name) as db:
+            return {
+                f"{name}, first get (ops/s)": real_data.rate(map(db.get, keys), len(keys)),
+                f"{name}, second and third get (ops/s)": real_data.rate(map(db.get, keys * 2), 2 * len(keys)),
+            }
+
+    def scan() -> Figures:
+        with nokv.open(folder / name) as db:
+            return {f"{name}, scan (pairs/s)": real_data.rate(db.scan(), len(rows))}
+
     yield load
-    keys = [key for key, _ in rows[: real_data.GETS]]
-    with real_data.open_nokv(str(folder / name), rows) as store:
-        yield lambda: {f"{name}, get (ops/s)": real_data.rate(map(store.get, keys), len(keys))}
-        yield lambda: {f"{name}, scan (pairs/s)": real_data.rate(store.scan(), len(rows))}
+    with nokv.open(folder / name) as db:
+        real_data.load(rows, db.put_many)
+        db.compact()
+    yield get
+    yield scan
 
 
 def steady_state(folder: Path) -> Workloads:
