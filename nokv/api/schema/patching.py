@@ -104,7 +104,16 @@ def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:
     """A copy of a pydantic model would skip its validators. They take the fields with a serializer as that has written
     them, and would otherwise convert them a second time."""
     written = model.model_dump(include=serialized, by_alias=False, round_trip=True) if serialized else {}
-    return type(model).model_validate(dict(iter(model)) | written | changes, by_alias=False, by_name=True)
+    fields = dict(iter(model)) | written | changes
+    validated = functools.partial(type(model).model_validate, fields, by_alias=False, by_name=True)
+    try:
+        return validated()
+    except ValueError as error:
+        # A strict model may refuse what it holds itself, such as the value that `use_enum_values` makes of a member.
+        unchanged = {(name,) for name in fields if name not in changes}
+        if not hasattr(error, "errors") or any(each["loc"][:1] not in unchanged for each in error.errors()):
+            raise
+    return validated(strict=False)
 
 
 def _constructed_copy(names: list[str], record: Any, /, **changes: Any) -> Any:

@@ -6,6 +6,7 @@ import threading
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from http import HTTPStatus
 from typing import Annotated, NamedTuple, NotRequired, TypedDict
 
 import msgspec
@@ -65,6 +66,19 @@ def test_patch_runs_the_validators_of_a_model(db):
     with pytest.raises(nokv.UsageError, match="its key"):
         accounts.patch(number, id=number + 1)
     assert accounts.index("email").find("grace@example.com") == (number, accounts[number])
+
+
+def test_patch_holds_only_the_new_values_to_the_rules_of_a_strict_model(db):
+    class Job(pydantic.BaseModel, strict=True, use_enum_values=True):
+        id: int
+        statuses: list[HTTPStatus]
+        attempts: int = 0
+
+    jobs = db.declare("jobs", key="id", value=Job)
+    jobs.put(1, Job(id=1, statuses=[HTTPStatus.OK]))
+    assert jobs.patch(1, attempts=2) == Job(id=1, statuses=[HTTPStatus.OK], attempts=2)
+    with pytest.raises(nokv.UsageError, match="valid integer"):
+        jobs.patch(1, attempts="3")
 
 
 def test_patch_returns_the_record_as_it_is_stored(db):
