@@ -6,7 +6,7 @@ This module never imports numpy. A program that has not imported it cannot have 
 import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Any
 
@@ -50,6 +50,37 @@ class Addition:
             raise UsageError(f"the key {key[:200]!r} holds {number!r:.100}, so the sum is not a finite number")
         data = self._encode(total)
         return data, self._decode(key, data)
+
+    @property
+    def addend(self) -> bytes:
+        """The text that asks a store of a cluster for this addition."""
+        return repr(self.by).encode()
+
+
+class AtLeast(Addition):
+    """Raises a decimal counter to the number `by`, unless it is higher already."""
+
+    MARK = b">"
+
+    def __init__(self, by: float) -> None:
+        super().__init__(by, from_decimal, _to_decimal, CounterFormat.DECIMAL)
+
+    def apply(self, key: bytes, stored: bytes | None) -> tuple[bytes, Any]:
+        highest = max(0 if stored is None else from_decimal(key, stored), self.by)
+        return _to_decimal(highest), highest
+
+    @property
+    def addend(self) -> bytes:
+        return self.MARK + super().addend
+
+
+def apply_all(additions: Iterable[Addition], key: bytes, stored: bytes | None) -> tuple[bytes | None, list[Any]]:
+    """Make the additions one after another. Return the bytes to store, and the sum after each."""
+    sums = []
+    for each in additions:
+        stored, total = each.apply(key, stored)
+        sums.append(total)
+    return stored, sums
 
 
 def addition(by: Any) -> Addition:

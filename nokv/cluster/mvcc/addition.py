@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT
 from nokv._ext.cluster.mvcc import TS_MAX, decode_write, write_extras
 from nokv._ext.typed.rows import decode_int, encode_int
-from nokv.api.numeric import Addition, addition, from_decimal
+from nokv.api.numeric import Addition, AtLeast, addition, apply_all, from_decimal
 from nokv.cluster.mvcc import steps
 from nokv.cluster.mvcc.locks import KIND_DELETE, KIND_PUT
 from nokv.cluster.mvcc.promoted import PromotedData
@@ -41,6 +41,8 @@ def add(
     counts: bool,
 ) -> Answer:
     """Add decimal numbers, one after another, to the counter at `key`. It is decimal text unless it `is_int64`.
+
+    An addend such as b">7" raises a decimal counter to at least that number instead.
 
     A counter keeps its expiry. A new one gets `ttl_ms`, which counts from `now_ms` or from the commit if that is later.
     `Answer.lock` is the former value, which is empty for a new counter. CONFLICT means that nothing was written,
@@ -94,15 +96,19 @@ def _counter(view: ReadView, key: bytes, ts: int, now_ms: int) -> tuple[bytes, i
 
 def _sum(key: bytes, stored: bytes, addends: Sequence[bytes], *, is_int64: bool) -> bytes | None:
     """Return the value after all additions, or None if one of them fails."""
-    total = stored or None
     try:
-        for addend in addends:
-            number = from_decimal(key, addend)
-            added = Addition(number, lambda _, data: decode_int(data), encode_int) if is_int64 else addition(number)
-            total, _ = added.apply(key, total)
+        total, _ = apply_all([_parsed(key, addend, is_int64=is_int64) for addend in addends], key, stored or None)
     except UsageError, ValueError, TypeError, OverflowError:
         return None
     return total
+
+
+def _parsed(key: bytes, addend: bytes, *, is_int64: bool) -> Addition:
+    if is_int64:
+        return Addition(from_decimal(key, addend), lambda _, data: decode_int(data), encode_int)
+    if addend.startswith(AtLeast.MARK):
+        return AtLeast(from_decimal(key, addend.removeprefix(AtLeast.MARK)))
+    return addition(from_decimal(key, addend))
 
 
 class _Discarded:

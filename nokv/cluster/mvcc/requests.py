@@ -395,6 +395,8 @@ class Add(Step):
     """The time to live of a new counter, or 0."""
     after_ts: int = 0
     """A timestamp that the cluster had reached before the first attempt."""
+    declared_ts: int = 0
+    """See `WriteStep.declared_ts`."""
 
     @property
     def addends(self) -> list[bytes]:
@@ -409,6 +411,7 @@ class Add(Step):
             flag=self.is_int64,
             first=self.value_ttl_ms,
             second=self.after_ts,
+            declared_ts=self.declared_ts,
         )
 
     @classmethod
@@ -419,6 +422,7 @@ class Add(Step):
         step.is_int64 = fields.flag
         step.value_ttl_ms = fields.first
         step.after_ts = fields.second
+        step.declared_ts = fields.declared_ts
         return step
 
 
@@ -597,7 +601,7 @@ def check_step(step: Step) -> int:
         elif isinstance(part, CheckStatus):
             newest_ts = max(newest_ts, part.now_ts, part.reader_ts)
         elif isinstance(part, Add):
-            newest_ts = max(newest_ts, part.after_ts)
+            newest_ts = max(newest_ts, part.after_ts, part.declared_ts)
             addends = part.addends if count == 1 else []
             if not 0 < len(addends) <= addition.ADDENDS_MAX or max(map(len, addends)) > addition.NUMBER_BYTES_MAX:
                 raise UsageError("malformed step: an addition has one key, and a limited number of short addends")
@@ -699,7 +703,7 @@ def _check_fences(step: Step, ranges: RangeDeletes) -> None:
         fenced_keys = (fence.low for low, high in step.mutations for fence in ranges.fences_in(low, high or b""))
         ranges.check_not_fenced(fenced_keys, step.declared_ts)
     elif isinstance(step, (WriteStep, PutIfVersion, Add)):
-        declared_ts = step.declared_ts if isinstance(step, WriteStep) else 0
+        declared_ts = 0 if isinstance(step, PutIfVersion) else step.declared_ts
         ranges.check_not_fenced((key for key, _ in step.mutations), declared_ts)
 
 

@@ -63,10 +63,10 @@ WRITES = {
     "range": partial(LockRanges, START, [(A, M)], primary=A, lock_ttl_ms=3000),
     "range from outside": partial(LockRanges, START, [(b"", b"")], primary=b"", lock_ttl_ms=3000),
     "drop": partial(LockRanges, START, [WHOLE], primary=A, lock_ttl_ms=3000, drops_family=True),
+    "add": partial(Add, START, [(A, b"1")]),
 }
 UNDECLARED = {
     "expect": partial(PutIfVersion, START, [(A, b"1")], expected_version=0),
-    "add": partial(Add, START, [(A, b"1")]),
 }
 
 
@@ -87,7 +87,7 @@ def test_a_step_passes_only_if_its_client_has_read_the_declarations_since_the_fe
 def test_writes_that_name_no_declaration_are_refused_and_reads_are_not(sim):
     sim.put({A: b"5"})
     send(sim, Fence(FENCE_TS, [WHOLE]))
-    for step in (PutIfVersion(START, [(A, b"1")], expected_version=1), UNDECLARED["add"]()):
+    for step in (PutIfVersion(START, [(A, b"1")], expected_version=1), WRITES["add"]()):
         with refused():
             send(sim, step)
     for pairs in ({A: b"1"}, {A: None}, {b"plain": b"1", Z: b"1"}):
