@@ -51,6 +51,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/joined.py",
         "nokv/client/declarations.py",
         "nokv/client/direct.py",
+        "nokv/client/reserving.py",
         "nokv/client/engines/etcd_members.py",
         "nokv/client/engines/tikv.py",
         "nokv/client/load.py",

@@ -10,7 +10,7 @@ from typing import Any
 
 from nokv._ext.typed.rows import RowCodec, encode_int
 from nokv.api.aliases import without_alias
-from nokv.api.derived import Change
+from nokv.api.derived import Change, insert
 from nokv.api.hidden import check_not_hidden
 from nokv.api.schema import procedures
 from nokv.api.schema.changes import Wanted
@@ -182,7 +182,7 @@ class Declared:
             stored = self._codec.key_bytes(key)
             if self._is_numbered and self.numbers.note(key):  # No later record may be given this number.
                 return None
-            return key, stored, functools.partial(_add_unless_present, data)
+            return key, stored, functools.partial(insert, data)
         number = self.numbers.take()
         if number is None:
             return None
@@ -190,7 +190,7 @@ class Declared:
             data = self._known.with_field(data, self._key_position, b"%d" % number)
         elif self._schema.key_fields:
             data = self._codec.value_bytes(self._numbered(self._codec.value_at(None, data), number))
-        return number, encode_int(number), functools.partial(_add_unless_present, data)
+        return number, encode_int(number), functools.partial(insert, data)
 
     def check_retry(self, key: Any) -> None:
         """Raise Duplicate for a `prepared` key that exists. A number is simply replaced, because another process may
@@ -241,10 +241,6 @@ class Declared:
         given = self._arguments
         declare = functools.partial(self._db.declare, given.name, indexes=given.indexes, version=given.version)
         return declare, (given.key, given.value)
-
-
-def _add_unless_present(data: bytes, _key: bytes, stored: bytes | None) -> tuple[bytes, bool]:
-    return (data, True) if stored is None else (stored, False)
 
 
 def _is_annotated(annotation: Any) -> bool:

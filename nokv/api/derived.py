@@ -33,6 +33,16 @@ expiry. Every handle applies such a function atomically with `_modify(key, chang
 first one. It may call the function more than once."""
 
 
+def insert(value: bytes, _key: bytes, stored: bytes | None) -> tuple[bytes, bool]:
+    """With its first argument bound by `partial`, this is the `Change` of `add`. It returns False if the key exists."""
+    return (value, True) if stored is None else (stored, False)
+
+
+def is_insertion(change: Change[Any]) -> bool:
+    """Return True if the caller of this change expects its key to be missing."""
+    return isinstance(change, functools.partial) and change.func is insert
+
+
 def _take_value(_key: bytes, stored: bytes | None) -> tuple[None, bytes | None]:
     return None, stored
 

@@ -37,7 +37,7 @@ from nokv.api.arguments import (
 from nokv.api.declare_method import async_declare
 from nokv.api.derived import DONE, MISSING, Change, Done
 from nokv.api.hidden import DECLARATIONS, RECORDS_FAMILY
-from nokv.api.numeric import addition
+from nokv.api.numeric import Addition, addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
 from nokv.api.units import seconds
@@ -56,7 +56,7 @@ from nokv.client.keyspaces import (
     resolve,
     unwrap_conflict,
 )
-from nokv.client.txn.attempts import Attempts
+from nokv.client.txn.attempts import Attempts, modifying
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.cluster.keyspace import PLAIN_NAME, Keyspace, check_family_name
@@ -431,7 +431,7 @@ class AsyncWrites(AsyncReads):
         self, key: bytes | None, change: Change[T], *, sync: object = None, timeout_s: Timeout = None, **options: Any
     ) -> T:
         """Apply a `Change` atomically."""
-        return await self._atomically(lambda txn, family: txn._modify(key, change, family=family, **options), timeout_s)
+        return cast(T, await self._atomically(modifying(key, change, options), timeout_s))
 
     def _check_zones(self, begin: Callable[[Any], ZoneCheck | None], batch: AsyncClusterBatch | WriteBatch) -> Done:
         """Check a range against this handle's keys. If the batch read them itself, it could conflict."""
@@ -655,6 +655,15 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         from nokv.client.joined import JoinedCall
 
         return JoinedCall(function)
+
+    async def _reserve(
+        self, family: AsyncClusterFamily, additions: Sequence[Addition]
+    ) -> tuple[bytes | None, list[bytes]]:
+        """See `reserve` in reserving.py."""
+        from nokv.client.reserving import reserve
+
+        check_write(self.backend)
+        return await reserve(family, additions)
 
     def _check_can_declare(self) -> None:
         if self.mode != "cluster":

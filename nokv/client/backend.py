@@ -409,10 +409,13 @@ class Backend(ABC):
     ) -> int:
         """Write a key if it has the expected version, and return its new version."""
 
-    async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
+    async def add(
+        self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float, declared_ts: int = 0
+    ) -> bytes | None:
         """Let the server make these additions to a counter atomically. `ttl_ms` applies only to a new one.
 
         Return its former value, which is empty if it is new. Return None, and write nothing, if the server cannot add.
+        `declared_ts` is that of a `Commit`.
         """
         return None
 

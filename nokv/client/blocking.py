@@ -27,7 +27,7 @@ from nokv._ext.typed.scans import WrappedScan
 from nokv._ext.typed.within import TransactionFamily
 from nokv.api.arguments import check_bulk, copied
 from nokv.api.declare_method import blocking_declare
-from nokv.api.derived import MISSING, TransactionMethods
+from nokv.api.derived import MISSING, Change, TransactionMethods
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
@@ -43,7 +43,7 @@ from nokv.client.keyspaces import family_of
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn.attempts import Attempts
+from nokv.client.txn.attempts import Attempts, modifying
 from nokv.client.txn.iterator import AsyncClusterIterator
 from nokv.client.txn.scans import AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
@@ -57,6 +57,7 @@ from nokv.errors import Closed
 if TYPE_CHECKING:
     from nokv._ext.typed.kinds import Kind
     from nokv._ext.typed.queries import IndexQuery
+    from nokv.api.numeric import Addition
     from nokv.client.watch import ClusterWatcher
 
 
@@ -327,6 +328,12 @@ class BlockingWrites(BlockingReads, StoredMapping):
         owner: ClusterClient = getattr(self, "_db", cast(Any, self))
         return ClusterFamily._of_client(owner, self._inner._for_class(known, version))
 
+    def _modify[T](
+        self, key: bytes | None, change: Change[T], *, ttl: Ttl = None, ttl_ms: int | None = None, **options: Any
+    ) -> T:
+        """Apply a `Change` atomically."""
+        return cast(T, self._atomically(modifying(key, change, {"ttl": ttl, "ttl_ms": ttl_ms}), **options))
+
     def _atomically[T](
         self, function: Callable[[Any, Any], T], sync: bool | None = None, timeout_s: Timeout = None
     ) -> T:
@@ -490,6 +497,10 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def _outside(self) -> contextlib.AbstractContextManager[None]:
         return Outside()
+
+    def _reserve(self, family: ClusterFamily, additions: Sequence[Addition]) -> tuple[bytes | None, list[bytes]]:
+        check_write(self._inner.backend)
+        return self._live().run(self._inner._reserve(family._inner, additions))
 
     def _check_can_declare(self) -> None:
         self._inner._check_can_declare()
@@ -725,6 +736,9 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     def _written_by(self, known: Kind, family: FamilyLike) -> None:
         self._find(family)
         self._inner._written_by(known, family)
+
+    def _assume_missing(self, key: bytes) -> None:
+        self._inner._assume_missing(key)
 
     def _write_as_is(self) -> None:
         self._inner._write_as_is()

@@ -318,12 +318,14 @@ class ClusterBackend(Backend):
             self.sender, self.oracle, self.steps, key, value, expected, ttl_ms, deadline, unique=self.unique_versions
         )
 
-    async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
+    async def add(
+        self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float, declared_ts: int = 0
+    ) -> bytes | None:
         if self._adder is None:
             from nokv.client.txn.adding import Adder
 
             self._adder = Adder(self.sender, self.oracle, self.steps)
-        return await self._adder.add(key, additions, ttl_ms, deadline)
+        return await self._adder.add(key, additions, ttl_ms, deadline, declared_ts)
 
     async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Use one plain write if a single region has all keys, and otherwise a transaction."""

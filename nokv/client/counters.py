@@ -5,28 +5,31 @@ that arrive while one commit is under way form the next one. Each caller gets th
 order of arrival.
 
 A store of a cluster adds decimal numbers and 64-bit integers itself, in one request. Counters of any other codec, and
-those of a declared family, of etcd and of TiKV, need a transaction.
+those of a family with indexes, of etcd and of TiKV, need a transaction.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from typing import Any
 
-from nokv.api.numeric import Addition
+from nokv.api.numeric import Addition, CounterFormat, apply_all
 from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import Keyspace
-from nokv.errors import Corruption, Indeterminate, NoKVError, UsageError
+from nokv.errors import Corruption, Indeterminate, NoKVError, NotFound, UsageError
 
 CALLS_MAX = 1024
 """Maximum number of increments in one commit. A store accepts no more."""
 CANCELLED_WAIT_S = 0.5
 """Writes wait this long for the commit of a cancelled increment. By then it has been sent, or its store is failing."""
+ANY_INT64 = bytes(8)
+"""Stands for the sum, which is not known yet, in the check of a declared counter."""
 _is_serving = ContextVar("is_serving", default=False)
 
-_Add = Callable[[bytes, list[Addition], int | None, float], Awaitable[bytes | None]]
+_Add = Callable[[bytes, list[Addition], int | None, float, int], Awaitable[bytes | None]]
 """`Backend.add`"""
 _Run = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 """Calls a function with a transaction and commits it, and repeats that after a conflict."""
@@ -131,7 +134,8 @@ class Counters:
         """Commit the increments together, and return the result or the error of each."""
         _, _, declared = counter
         try:
-            outcomes = await self._add_in_store(counter, increments) if declared is None else None
+            add_in_store = self._add_in_store if declared is None else self._add_to_declared
+            outcomes = await add_in_store(counter, increments)
             if outcomes is None:
                 outcomes = list(await run(partial(_add_in_transaction, increments, declared)))
         except NoKVError as error:
@@ -140,18 +144,31 @@ class Counters:
             return [error] * len(increments)
         return outcomes
 
-    async def _add_in_store(self, counter: _Counter, increments: list[Increment]) -> list[Any] | None:
+    async def _add_to_declared(self, counter: _Counter, increments: list[Increment]) -> list[Any] | None:
+        """Like `_add_in_store`, if every possible sum fits the declaration. A transaction finds the reason of a
+        refusal."""
+        _, _, handle = counter
+        _, key, addition, _ = increments[0]
+        declarations = handle.backend.declarations
+        if declarations is None or addition.format is not CounterFormat.INT64:
+            return None
+        if declarations.has_int_values(handle._space) and (declared_ts := declarations.admit(handle, key, ANY_INT64)):
+            with contextlib.suppress(NotFound):  # The family has a newer fence, or was dropped.
+                return await self._add_in_store(counter, increments, declared_ts)
+        return None
+
+    async def _add_in_store(
+        self, counter: _Counter, increments: list[Increment], declared_ts: int = 0
+    ) -> list[Any] | None:
         """Return each sum, or None if the store has written nothing because it cannot make these additions."""
         raw, timeout_s, _ = counter
         deadline = self._deadlines.deadline(timeout_s)
-        _, _, _, ttl_ms = increments[0]  # Only the first one can create the counter.
-        stored = await self._add(raw, [addition for _, _, addition, _ in increments], ttl_ms, deadline)
+        _, key, _, ttl_ms = increments[0]  # Only the first one can create the counter.
+        additions = [addition for _, _, addition, _ in increments]
+        stored = await self._add(raw, additions, ttl_ms, deadline, declared_ts)
         if stored is None:
             return None
-        sums = []
-        for _, key, addition, _ in increments:
-            stored, total = addition.apply(key, stored or None)
-            sums.append(total)
+        _, sums = apply_all(additions, key, stored or None)
         return sums
 
 

@@ -10,6 +10,7 @@ upgrade waits longer than that before it converts a record.
 """
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ from nokv.api.hidden import DECLARATIONS, EXPIRY_MARKS, OWN_ROWS, RECORDS_FAMILY
 from nokv.api.schema.keepers import check_version, keeper_to_read, load_keepers
 from nokv.client.backend import Backend, Scan
 from nokv.cluster.keyspace import Keyspace
-from nokv.errors import AmbiguousTimestamp
+from nokv.errors import AmbiguousTimestamp, NotFound, SchemaMismatch, UsageError
 
 LEASE_S = 2.0
 LEASES_WAITED = 1.25
@@ -132,6 +133,24 @@ class Declarations:
     def check_known(self, space: Keyspace, version: int) -> None:
         """Raise SchemaMismatch if the family is known to have another version."""
         check_version(self.known.keepers.get(space.id), space.name, version)
+
+    def has_int_values(self, space: Keyspace) -> bool:
+        """Return True if the family is known to be declared with `value=int`."""
+        keeper = self.keeper_of(space)
+        declaration: Any = None if keeper is None else keeper.declaration
+        return declaration is not None and declaration.schema.value.form == "int"
+
+    def admit(self, handle: Any, key: bytes, value: bytes) -> int:
+        """Return the `declared_ts` with which `handle` may write this record as it is, without the stored one.
+
+        Return 0 if anything stands against that. A transaction then finds the reason."""
+        known = self.known
+        keeper = known.keepers.get(handle._space.id)
+        with contextlib.suppress(NotFound, SchemaMismatch, UsageError):
+            check_version(keeper, handle._space.name, handle._version)
+            if keeper is not None and keeper.admits(key, value, handle._known):
+                return known.timestamp
+        return 0
 
     async def hidden(self, deadline: float) -> Keyspace | None:
         """Return the family that has the declarations and the entries, if the cluster has it."""

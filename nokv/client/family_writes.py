@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.client.arguments import Write
 from nokv.client.backend import Backend, Pair
-from nokv.errors import Conflict, NotFound, SchemaMismatch, UsageError
+from nokv.errors import Conflict, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.types import Timeout
@@ -88,13 +88,10 @@ class FamilyWrites:
         from nokv.client.declarations import Declarations
 
         backend: ClusterBackend = self._backend  # type: ignore[assignment]  # Only a cluster has declarations.
-        declarations, handle, (key, value) = Declarations.of(backend), self._handle, pair
-        known = declarations.known
-        keeper = known.keepers.get(handle._space.id)
-        with contextlib.suppress(NotFound, SchemaMismatch, UsageError):
-            declarations.check_known(handle._space, handle._version)
-            if keeper is not None and keeper.admits(handle._space.unwrap(key), value, handle._known):
-                return await backend.put_one_by_value(pair, ttl_ms, deadline, known.timestamp)
+        handle, (key, value) = self._handle, pair
+        if declared_ts := Declarations.of(backend).admit(handle, handle._space.unwrap(key), value):
+            with contextlib.suppress(NotFound, UsageError):
+                return await backend.put_one_by_value(pair, ttl_ms, deadline, declared_ts)
         return False
 
     async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:

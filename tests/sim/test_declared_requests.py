@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
+from nokv._ext.typed.rows import encode_int
 from nokv.api.hidden import RECORDS_FAMILY
+from nokv.client.declarations import LEASE_S
+from nokv.errors import Duplicate
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.records import Item, declare_items
 from tests.sim.cluster.stage import Stage, play
@@ -69,7 +72,7 @@ def test_a_put_without_indexes_takes_one_request():
     play(script)
 
 
-def test_writes_and_pages_with_indexes_take_two_requests_in_a_row():
+def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row():
     async def script(stage: Stage) -> dict[str, int]:
         db, items = await divided(stage, ["group", "tag", "name"])
         rounds = db.backend.sender.pool.tracer
@@ -86,11 +89,11 @@ def test_writes_and_pages_with_indexes_take_two_requests_in_a_row():
         return {name: await rounds.of(call) for name, call in calls.items()}
 
     found = play(script)
-    assert found == dict.fromkeys(found, 2)
+    assert found == dict.fromkeys(found, 2) | {"add": 1}
 
 
 @pytest.mark.parametrize("stride", [0, 1, 5000])
-def test_most_adds_reserve_no_numbers(stride):
+def test_most_adds_take_one_request_and_those_that_reserve_numbers_two(stride):
     async def script(stage: Stage) -> list[int]:
         db, _ = await divided(stage, ["group"])
         items, rounds = await declare_items(db, []), db.backend.sender.pool.tracer
@@ -98,7 +101,57 @@ def test_most_adds_reserve_no_numbers(stride):
         return [await rounds.of(partial(items.add, Item(key, "b", 1))) for key in keys]
 
     found = play(script)
-    assert found.count(2) >= 11 and max(found) <= 6
+    assert found.count(1) >= 11 and max(found) == 2
+
+
+def test_an_add_takes_two_requests_in_a_family_of_several_regions():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, ["group"])
+        border = items.raw._space.wrap(encode_int(5))
+        await stage.sim._patiently(border, partial(stage.sim.operator.split, key=border))
+        assert await items.count() == 10  # The client learns the routes.
+        items = await declare_items(db, [])
+        assert await db.backend.sender.pool.tracer.of(partial(items.add, Item(0, "b", 1))) == 2
+
+        await items.put(500, Item(500, "b", 1))
+        assert await (await declare_items(db, [])).add(Item(0, "c", 1)) > 500
+
+    play(script)
+
+
+def test_an_add_with_a_time_to_live_takes_a_timestamp_too():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, ["group"])
+        add = partial(items.add, Item(0, "b", 1), ttl_ms=60_000)
+        await add()  # The first record that expires changes the family's fence.
+        assert await db.backend.sender.pool.tracer.of(add) == 2
+        assert 59_000 < await items.ttl(12) <= 60_000
+
+    play(script)
+
+
+def test_an_add_needs_no_recent_declarations():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, ["group"])
+        await asyncio.sleep(2 * LEASE_S)
+        assert await db.backend.sender.pool.tracer.of(partial(items.add, Item(0, "b", 1))) == 1
+
+    play(script)
+
+
+@pytest.mark.parametrize("options", [{}, {"ttl_ms": 60_000}])
+def test_an_add_does_not_replace_a_record_that_it_has_not_read(options):
+    async def script(stage: Stage) -> None:
+        _, items = await divided(stage, ["group", "name"])
+        await items.put(11, Item(11, "put", 1, "taken"))  # This is the next number of the block.
+        for name in ("free", "taken", "n1"):
+            with pytest.raises(Duplicate, match="key 11 "):
+                await items.add(Item(11, "b", 2, name), **options)
+        await items.put(12, Item(12, "put", 1))
+        assert await items.add(Item(0, "b", 2), **options) == 13
+        assert await items.index("group").scan(start="b", values=False) == [13, 11, 12]
+
+    play(script)
 
 
 @pytest.mark.parametrize("first_key", [0, 1 << 60])
@@ -107,7 +160,7 @@ def test_concurrent_adds_reserve_their_numbers_together(first_key):
         db, _ = await divided(stage, ["group"])
         items, rounds = await declare_items(db, []), db.backend.sender.pool.tracer
         records = [Item(first_key and first_key + number, "b", 1) for number in range(30)]
-        assert await rounds.of(lambda: asyncio.gather(*map(items.add, records))) < 40
+        assert await rounds.of(lambda: asyncio.gather(*map(items.add, records))) == 2
         assert await items.count() == 40
         assert first_key < await (await declare_items(db, [])).add(Item(0, "c", 1)) < first_key + 1000
 
@@ -122,8 +175,15 @@ def test_concurrent_increments_of_a_declared_counter_share_a_commit():
         async def hit() -> None:
             sums.extend(await asyncio.gather(*(hits.increment("home") for _ in range(30))))
 
-        assert await db.backend.sender.pool.tracer.of(hit) < 10
+        assert await db.backend.sender.pool.tracer.of(hit) == 1
         assert sums == list(range(1, 31))
+        assert await db.backend.sender.pool.tracer.of(partial(hits.increment, "home")) == 1
+
+        # The store refuses to add once another client has declared an index.
+        indexed = await (await stage.client()).declare("hits", key=str, value=int, indexes={"count": "value"})
+        assert await hits.increment("home") == 32
+        assert await indexed.index("count").scan(prefix=32) == [("home", 32)]
+        assert await db.backend.sender.pool.tracer.of(partial(hits.increment, "home")) == 2
 
     play(script)
 

@@ -7,17 +7,22 @@ grow with the numbers that a process has used, so a short program leaves no gap,
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any, cast
 
 from nokv._ext.typed.rows import decode_int
 from nokv.api.hidden import RECORDS_FAMILY, counter_key
-from nokv.api.schema.driving import finish, listed, resolved, run
+from nokv.api.numeric import Addition, AtLeast, addition, apply_all
+from nokv.api.schema.driving import finish, listed, resolved
 
 BLOCK_MAX = 1024
 USED_PER_RESERVED = 8
-"""A block has one number for this many that the process has used. On a cluster, where reserving takes several
-requests, it has one for each."""
+"""A block has one number for this many that the process has used. On a cluster, where reserving takes a
+request, it has one for each."""
 NUMBER_MAX = (1 << 63) - 1
+
+type _Additions = Callable[[int], list[Addition]]
+"""Returns the additions that reserve a block above a number."""
 
 
 class Numbers:
@@ -26,6 +31,7 @@ class Numbers:
     def __init__(self, db: Any, family: Any) -> None:
         self._db = db
         self._family = family
+        self._key = counter_key(family.name)
         self._hidden: Any = None
         self._blocks: deque[Iterator[int]] = deque()
         self._pid = os.getpid()
@@ -33,6 +39,7 @@ class Numbers:
         self._is_cluster = getattr(db, "mode", "") == "cluster"
         self._used_per_reserved = 1 if self._is_cluster else USED_PER_RESERVED
         self._joined: Callable[[], Awaitable[None]] | None = None
+        self._waiting = 0  # the tasks in `reserve`
         self._given = 0  # the highest key that the program has chosen itself
         self._stride = 0  # its distance from the highest one before it
         self.reserved = 0
@@ -70,39 +77,47 @@ class Numbers:
             finish(self._reserve())
 
     async def reserve(self) -> None:
-        """Like `reserve_blocking`. On a cluster, the tasks that call this together share one block, because their
-        transactions would conflict with each other."""
+        """Like `reserve_blocking`. On a cluster, the tasks that call this together share one block."""
         if self._joined is None:
             self._joined = self._db._joined(self._reserve) if self._is_cluster else self._reserve
-        with self._db._outside():
-            await self._joined()
+        self._waiting += 1
+        try:
+            with self._db._outside():
+                await self._joined()
+        finally:
+            self._waiting -= 1
 
     async def _reserve(self) -> None:
-        self._hidden = self._hidden or await resolved(self._db.family(RECORDS_FAMILY))
-        last_keys = await listed(self._family.scan(reverse=True, limit=1, values=False))
-        given, size = self._given, min(1 + self._used // self._used_per_reserved, BLOCK_MAX)
-        floor = max(given, *map(decode_int, last_keys), 0)
+        given, wanted = self._given, max(self._waiting, 1) if self._is_cluster else 1
+        size = min(wanted + self._used // self._used_per_reserved, BLOCK_MAX)
         # Keys such as timestamps rise in wide steps, and would otherwise pass the counter at each call.
         expected = given + min(self._stride * (size - 1), given // 8, (NUMBER_MAX - given) // 8)
 
-        def raised(_key: bytes, stored: bytes | None) -> tuple[bytes, tuple[int, int]]:
-            first = max(int(stored or 0), floor) + 1
-            top = max(first + size - 1, expected)
-            return b"%d" % top, (first, top)
+        def additions_above(floor: int) -> list[Addition]:
+            return [AtLeast(floor), addition(size), AtLeast(expected)]
 
-        first, top = await self._change_counter(raised)
-        self._blocks.append(iter(range(first, first + size)))
+        raise_counter = self._raise_in_store if self._is_cluster else self._raise_after_scan
+        before, last, top = await raise_counter(additions_above, given)
+        self._blocks.append(iter(range(before + 1, last + 1)))
         self.reserved = max(self.reserved, top)
 
-    async def _change_counter[T](self, change: Callable[[bytes, bytes | None], tuple[bytes, T]]) -> T:
-        key = counter_key(self._family.name)
-        if not self._is_cluster:  # A directory does this in one call, so that tasks do not conflict.
-            return cast(T, await resolved(self._hidden._modify(key, change)))
+    async def _raise_in_store(self, additions_above: _Additions, floor: int) -> list[int]:
+        """Like `_raise_after_scan`, but read the last key meanwhile. That takes one round of requests, unless a put
+        has gone beyond the counter."""
+        for is_repeated in (False, True):
+            additions = additions_above(floor)
+            stored, last_keys = await resolved(self._db._reserve(self._family, additions))
+            if stored is None:
+                break
+            _, sums = apply_all(additions, self._key, stored or None)
+            floor = max([sums[0], *map(decode_int, last_keys)])
+            if floor == sums[0] or is_repeated:  # A key that has appeared since the first round need not count.
+                return sums
+        return await self._raise_after_scan(additions_above, floor)
 
-        async def step(txn: Any) -> T:
-            """Unlike `_modify`, this needs no requests for the counter's time to live."""
-            data, result = change(key, await resolved(txn.get(key, family=self._hidden)))
-            txn.put(key, data, family=self._hidden)
-            return result
-
-        return await run(self._db, step)
+    async def _raise_after_scan(self, additions_above: _Additions, floor: int) -> list[int]:
+        """Make the additions above `floor` and above the last key, and return the counter after each."""
+        self._hidden = self._hidden or await resolved(self._db.family(RECORDS_FAMILY))
+        last_keys = await listed(self._family.scan(reverse=True, limit=1, values=False))
+        change = partial(apply_all, additions_above(max([floor, *map(decode_int, last_keys)])))
+        return cast("list[int]", await resolved(self._hidden._modify(self._key, change)))

@@ -26,7 +26,9 @@ class Adder:
         self._oracle = oracle
         self._steps = steps
 
-    async def add(self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float) -> bytes | None:
+    async def add(
+        self, key: bytes, additions: Sequence[Addition], ttl_ms: int | None, deadline: float, declared_ts: int = 0
+    ) -> bytes | None:
         """See `Backend.add`."""
         formats = {one.format for one in additions}
         if len(formats) > 1 or None in formats:
@@ -37,10 +39,11 @@ class Adder:
         hold, _ = await self._oracle.commit_id(deadline)
         step = Add(
             hold.timestamp,
-            [(key, " ".join([repr(one.by) for one in additions]).encode())],
+            [(key, b" ".join([one.addend for one in additions]))],
             is_int64=CounterFormat.INT64 in formats,
             value_ttl_ms=min(ttl_ms or 0, EXPIRY_MS_LIMIT),
             after_ts=self._sender.seen_ts,
+            declared_ts=declared_ts,
         )
         try:
             answer = await self._decide(step, hold, deadline)

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from nokv._ext.base.scopes import Scope, current_rank
-from nokv.api.derived import run_async_transaction, run_transaction
+from nokv.api.derived import Change, is_insertion, run_async_transaction, run_transaction
 from nokv.api.losses import REMOTE_QUICK_ATTEMPTS, Losses, check_attempts
 from nokv.api.ranges import first_overlap
 from nokv.api.types import Isolation, Range, Timeout
@@ -215,6 +215,22 @@ class Attempts:
         if losses is not None and losses.gives_way and not self._turn.is_awaited:
             return max(pause_s, losses.pause_s * (1 - randrange(64) / 128))
         return pause_s
+
+
+def modifying(key: bytes | None, change: Change[Any], options: dict[str, Any]) -> Callable[[Any, Any], Any]:
+    """Return the function that applies a `Change` in each attempt. It takes a transaction and a family's handle.
+
+    The first attempt of an insertion does not read its key. If that exists, the commit conflicts."""
+    may_assume = is_insertion(change)
+
+    def attempt(txn: Any, family: Any) -> Any:
+        nonlocal may_assume
+        if may_assume:
+            txn._assume_missing(family._space.wrap(key))
+            may_assume = False
+        return txn._modify(key, change, family=family, **options)
+
+    return attempt
 
 
 def _family_of(raw: bytes) -> Range:

@@ -94,6 +94,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     _as_is = False  # the writes are not held to the declarations, because they carry one out
     _lasting: dict[Keyspace, set[bytes]] | None = None  # the keys whose expiry was not read, as their family had none
     _block: Scope | None = None  # the scope of `with` or `async with`
+    _assumed: list[bytes] | None = None  # the raw key of `_assume_missing`
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
@@ -136,6 +137,15 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             await point.hold()
 
     # -- reading without a timestamp ----------------------------------------------------------------------------------
+    def _assume_missing(self, key: bytes) -> None:
+        """Let a lazy transaction take this raw key for missing, which saves its read.
+
+        Only the commit checks that, so the caller must write, and must repeat the transaction after a conflict.
+        """
+        if self._lazy and self._reads is not None:
+            self._reads.values[key] = None
+            self._assumed = [key]
+
     async def _read_lazily(self, keys: list[bytes]) -> list[bytes | None] | None:
         """Return the values of these raw keys at an instant at which the earlier reads still hold.
 
@@ -226,7 +236,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     paced.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
-            if space.name in self._versions:
+            if space.name in self._versions and raw != self._assumed:  # An assumption has no version to confirm.
                 await self._confirm(space)
             if pending is None:
                 return values

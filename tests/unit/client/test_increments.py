@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from nokv.api.numeric import addition
+from nokv.api.numeric import AtLeast, addition
 from nokv.client.counters import Counters
 from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import PLAIN
@@ -47,6 +47,17 @@ async def what_is_no_number_raises_and_stays(stage):
     await numbers.put(A, 1)
     outcomes = await asyncio.gather(*(numbers.increment(A, by) for by in (1, 0.5, 1)), return_exceptions=True)
     assert outcomes[::2] == [2, 3] and isinstance(outcomes[1], UsageError)
+
+
+async def a_store_raises_a_counter_and_never_lowers_it(stage):
+    db = await stage.client()
+    deadline = db.backend.deadlines.deadline(None)
+    assert await db.backend.add(A, [AtLeast(7), addition(2), AtLeast(8)], None, deadline) == b""
+    assert await db.backend.add(A, [AtLeast(3), addition(1), AtLeast(20)], None, deadline) == b"9"
+    assert await db.get(A) == b"20"
+    await db.put(A, b"text")
+    assert await db.backend.add(A, [AtLeast(3)], None, deadline) is None
+    assert await db.get(A) == b"text"
 
 
 async def other_codecs_and_long_numbers_use_a_transaction(stage):
@@ -113,6 +124,7 @@ async def a_cancelled_call_does_not_overtake_the_next_write(stage):
         one_request_for_a_lone_call_and_for_many,
         a_counter_keeps_its_expiry_and_begins_again_after_it,
         what_is_no_number_raises_and_stays,
+        a_store_raises_a_counter_and_never_lowers_it,
         other_codecs_and_long_numbers_use_a_transaction,
         versions_are_counted_and_dropped_families_refused,
         it_gets_its_turn_beside_a_run_that_never_pauses,
@@ -129,7 +141,7 @@ async def test_the_task_that_commits_may_begin_at_once(monkeypatch):
     def eagerly(work):
         return asyncio.eager_task_factory(loop, work)
 
-    async def add(_key, _additions, _ttl_ms, _deadline):
+    async def add(_key, _additions, _ttl_ms, _deadline, _declared_ts):
         return b"41"
 
     monkeypatch.setattr(asyncio, "create_task", eagerly)

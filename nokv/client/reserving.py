@@ -1,0 +1,46 @@
+"""Raises the counter of a family's numbers (nokv/api/schema/numbers.py) in one round of requests."""
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+from nokv.api.hidden import counter_key
+from nokv.api.numeric import Addition
+from nokv.client.backend import Backend, Scan
+from nokv.client.declarations import Declarations
+from nokv.errors import NotFound
+
+
+async def reserve(family: Any, additions: Sequence[Addition]) -> tuple[bytes | None, list[bytes]]:
+    """Let the store make these additions to the counter of a family's handle, and read the last key meanwhile.
+
+    Return the result of `Backend.add`, and a list with the last key unless the family is empty. After a result of
+    None, the caller needs a transaction."""
+    backend: Backend = family.backend
+    deadline = backend.deadlines.deadline(None)
+    adding = asyncio.ensure_future(_add(backend, family.name, additions, deadline))
+    reading = asyncio.ensure_future(_last_keys(family, deadline))
+    try:
+        return await asyncio.gather(adding, reading)
+    finally:
+        adding.cancel()
+        reading.cancel()
+
+
+async def _add(backend: Backend, name: str, additions: Sequence[Addition], deadline: float) -> bytes | None:
+    declarations = Declarations.of(backend)
+    if (hidden := await declarations.hidden(deadline)) is not None:
+        key = hidden.wrap(counter_key(name))
+        with contextlib.suppress(NotFound):  # The hidden family has a newer fence.
+            return await backend.add(key, additions, None, deadline, declarations.known.timestamp)
+    return None
+
+
+async def _last_keys(family: Any, deadline: float) -> list[bytes]:
+    """A scan of several regions would wait for a timestamp, so the last one is tried alone first."""
+    backend, space = family.backend, family._space
+    *others, last = backend.known_parts(*space.bounds(b"", b""))
+    if others and (pairs := await backend.scan_newest(Scan(*last, reverse=True, limit=1, values=False), deadline)):
+        return [space.unwrap(key) for key, _ in pairs]
+    return list(await family.scan(reverse=True, limit=1, values=False))
