@@ -38,9 +38,9 @@ async def _add(backend: Backend, name: str, additions: Sequence[Addition], deadl
 
 
 async def _last_keys(family: Any, deadline: float) -> list[bytes]:
-    """A scan of several regions would wait for a timestamp, so the last one is tried alone first."""
+    """Return the last key in a list. The last region is tried alone first, as a scan of several needs a timestamp."""
     backend, space = family.backend, family._space
-    *others, last = backend.known_parts(*space.bounds(b"", b""))
-    if others and (pairs := await backend.scan_newest(Scan(*last, reverse=True, limit=1, values=False), deadline)):
+    *others, (low, high) = backend.known_parts(*space.bounds(b"", b""))
+    if others and (pairs := await backend.scan_newest(Scan(low, high, reverse=True, limit=1, values=False), deadline)):
         return [space.unwrap(key) for key, _ in pairs]
     return list(await family.scan(reverse=True, limit=1, values=False))

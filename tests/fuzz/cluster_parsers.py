@@ -19,6 +19,7 @@ from nokv.cluster.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.cluster.mvcc.changes import decode_page, encode_page
 from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
 from nokv.cluster.mvcc.requests import (
+    Add,
     CheckLocks,
     CommitAtOnce,
     Fence,
@@ -206,6 +207,7 @@ def steps() -> list[bytes]:
         step,
         encode_step(Resolve(9, [], commit_ts=0)),
         encode_step(CommitAtOnce(9, WRITES, checks={b"a": b""}, declared_ts=8)),
+        encode_step(Add(9, [(b"a", b">7 2")], declared_ts=8)),
         encode_step(Fence(9, [(b"a", b"b")])),
         encode_step(CheckLocks(9, [(b"a", b"b")])),
         parallel := packed_step(StepKind.PREWRITE, 9, WRITES, checks={b"a": b"digest"}, secondaries=[b"z", b""]),

@@ -10,6 +10,8 @@ from nokv.api.numeric import AtLeast, addition
 from nokv.client.counters import Counters
 from nokv.client.routing.deadlines import Deadlines
 from nokv.cluster.keyspace import PLAIN
+from nokv.cluster.mvcc.requests import Add
+from nokv.cluster.mvcc.steps import Outcome
 from nokv.errors import NotFound, UsageError
 from tests.sim.cluster.stage import A, B, Tap, play
 
@@ -55,6 +57,9 @@ async def a_store_raises_a_counter_and_never_lowers_it(stage):
     assert await db.backend.add(A, [AtLeast(7), addition(2), AtLeast(8)], None, deadline) == b""
     assert await db.backend.add(A, [AtLeast(3), addition(1), AtLeast(20)], None, deadline) == b"9"
     assert await db.get(A) == b"20"
+    for addend in (b">", b">>1", b">x", b">1e999", b"1>"):
+        step = Add((await db.backend.commit_id(deadline))[0].timestamp, [(A, addend)])
+        assert (await db.backend.steps.one(A, step, deadline)).outcome is Outcome.CONFLICT
     await db.put(A, b"text")
     assert await db.backend.add(A, [AtLeast(3)], None, deadline) is None
     assert await db.get(A) == b"text"
