@@ -10,6 +10,7 @@ checks and reads copies of its directory and its group. It keeps the records of 
 keys, so a step back costs no more than a step forward.
 """
 
+from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.buffer cimport Buffer, reserve
@@ -46,6 +47,8 @@ cdef enum:
     SLOT_BYTES = 4
     WINDOW_BYTES = SLOT_BYTES * SLOT_WINDOW
 
+cdef size_t LONG_PLAIN_BYTES            # a plain value of this size may become a walk's `long_plain`
+
 cdef struct Item:                       # a record that a walk has parsed
     Record record
     uint64_t version                    # sequence << 8 | kind, as stored
@@ -61,6 +64,8 @@ cdef struct Walk:                       # a position in a table; it starts as ze
     Buffer items
     Buffer keys
     Buffer copy                         # of the current group
+    PyObject* long_plain                # NULL, or a bytes object with the group's only value, which `copy` then lacks
+    bint wants_long_plain               # the owner has asked for that at the last long group, and holds the GIL
     Buffer decompressed
     Buffer unpacked                     # the value that walk_value has put together
     Group group

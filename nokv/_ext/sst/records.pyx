@@ -4,6 +4,9 @@ A `Walk` is a position on three levels: a block, a group of that block, and a re
 directory, and entering a group copies the group. Only the copies are checked and read, because a mapped page may be evicted and
 read from the disk again while the walk is paused.
 
+A long plain value can be copied straight into the bytes object that a scan returns. Allocating that object is wasted if the value
+is skipped, so a walk does it only if its owner has asked for the long value before this one.
+
 A record stores only the part of its key that differs from the key before, so a group can only be parsed forward. The walk
 parses a record when it first reaches it, and appends it to `items` and its whole internal key to `keys`. A step back within a
 group then just moves a pointer. Entering a group backward parses all of it.
@@ -22,6 +25,7 @@ from nokv._ext.base.cursor cimport (
     CACHE_LINE,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
+    KIND_PUT,
     TRAILER_SIZE,
     Slice,
     compare_bytes,
@@ -41,10 +45,12 @@ from nokv._ext.sst.block cimport (
     damage,
 )
 from nokv._ext.sst.blockcache cimport nokv_ask_for
+from nokv._ext.sst.cachedvalue cimport clear_error, data_of, drop_reference, try_bytes
 from nokv._ext.sst.groups cimport (
     GROUP_CHECKSUM_SIZE,
     GROUP_DELTAS,
     GROUP_ZSTD,
+    TAG_KIND,
     copy_short,
     decompress_group,
     decompressed_size,
@@ -65,6 +71,10 @@ cdef enum:
     DIRECTORY_LINES = 4                 # most directories fit into this many cache lines
     OFFSET_BYTES = 2                    # a directory has an offset for each group,
     HEAD_BYTES = 4                      # and in format 3 also a head
+    HEADERS_BYTES = 64                  # enough for the header of a group, and the sizes and the tag of its first record
+
+LONG_PLAIN_BYTES = 4096                 # A scan copies a shorter value again, into a pair that it reuses (base/pairs.h).
+_KNOBS = {"LONG_PLAIN_BYTES": <size_t>&LONG_PLAIN_BYTES}
 
 
 cdef inline void trim(Buffer* buffer, size_t room_max) noexcept nogil:
@@ -73,8 +83,15 @@ cdef inline void trim(Buffer* buffer, size_t room_max) noexcept nogil:
         buffer[0] = Buffer(NULL, 0, 0)
 
 
+cdef inline void drop_long_plain(Walk* w) noexcept nogil:
+    if w.long_plain != NULL:            # only a walk that holds the GIL has one
+        drop_reference(w.long_plain)
+        w.long_plain = NULL
+
+
 cdef void walk_trim(Walk* w, size_t room_max) noexcept nogil:
-    w.valid = w.in_block = False
+    w.valid = w.in_block = w.wants_long_plain = False
+    drop_long_plain(w)
     trim(&w.items, room_max)
     trim(&w.keys, room_max)
     trim(&w.copy, room_max)
@@ -157,11 +174,42 @@ cdef int bad_group(Walk* w, const char* reason) noexcept nogil:
     return stop(w, damage(w.table, w.offsets[w.group_number], reason))
 
 
-cdef inline bint copy_group(const TableData* t, uint64_t offset, size_t size, uint8_t* out) noexcept nogil:
+cdef inline bint copy_group(Walk* w, uint64_t offset, size_t size) noexcept nogil:
     """Copy a group without its checksum, and return True if that matches the copy. See `checksum_matches` in groups.pxd."""
-    cdef const uint8_t* group = t.base + offset
-    cdef size_t start = GROUP_CHECKSUM_SIZE
-    return size > start and crc32c_copy(<uint32_t>offset, out + start, group + start, size - start) == get_fixed32(group)
+    cdef const uint8_t* group = w.table.base + offset
+    cdef size_t start = GROUP_CHECKSUM_SIZE, value_at = 0
+    cdef uint32_t crc
+    drop_long_plain(w)
+    if w.wants_long_plain and size > LONG_PLAIN_BYTES:
+        w.wants_long_plain = False
+        value_at = begin_long_plain(w, offset, size)
+    if value_at == 0:
+        return size > start and crc32c_copy(<uint32_t>offset, w.copy.data + start, group + start, size - start) == get_fixed32(group)
+    crc = crc32c(<uint32_t>offset, w.copy.data + start, value_at - start)
+    return crc32c_copy(crc, <uint8_t*>data_of(w.long_plain), group + value_at, size - value_at) == get_fixed32(group)
+
+
+cdef size_t begin_long_plain(Walk* w, uint64_t offset, size_t size) noexcept nogil:
+    """If a group is one put of a long plain value, allocate `long_plain`, and copy the bytes before the value.
+
+    Return their number, or otherwise 0. Nothing has been checked yet. The headers are parsed from the copy, and are not copied again,
+    so the checksum covers exactly the bytes that decide here."""
+    cdef const uint8_t* group = w.table.base + offset
+    cdef size_t copied = min(size, <size_t>HEADERS_BYTES)
+    cdef Group* g = &w.group
+    memcpy(w.copy.data, group, copied)
+    if read_header(w.table, w.copy.data, size, offset, g) != size or g.flags & (GROUP_DELTAS | GROUP_ZSTD) or not read_first(g):
+        return 0
+    if has_more(g) or g.first.tag & (TAG_KIND | TAG_PACKED) != KIND_PUT or g.first.stored.size < LONG_PLAIN_BYTES:
+        return 0
+    w.long_plain = try_bytes(NULL, <Py_ssize_t>g.first.stored.size)
+    if w.long_plain == NULL:
+        clear_error()                   # `copy` has room for the value too
+        return 0
+    cdef size_t value_at = size - g.first.stored.size
+    if value_at > copied:
+        memcpy(w.copy.data + copied, group + copied, value_at - copied)
+    return value_at
 
 
 cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
@@ -188,7 +236,7 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     # 2. Copy and check the group, and decompress it if necessary.
     if not reserve(&w.copy, size + GROUP_SLACK) or not reserve(&w.items, sizeof(Item)):
         return stop(w, CURSOR_NO_MEMORY)
-    if not copy_group(t, w.offsets[number], size, w.copy.data) or read_header(t, w.copy.data, size, w.offsets[number], g) != size:
+    if not copy_group(w, w.offsets[number], size) or read_header(t, w.copy.data, size, w.offsets[number], g) != size:
         return bad_group(w, "the checksum of a group of records does not match")
     if g.flags & GROUP_ZSTD:
         status = decompressed_size(t, g, &size)
@@ -203,6 +251,8 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     # 3. Parse its first record. All deltas refer to that record's value, so it is unpacked once.
     if not read_first(g):
         return bad_group(w, "the start of a group of records is malformed")
+    if w.long_plain != NULL:
+        g.first.stored.data = <const uint8_t*>data_of(w.long_plain)
     if g.flags & GROUP_DELTAS:
         status = small_value(t, g, &g.first, w.first_value_room, &w.first_value)
         if status != CURSOR_OK:

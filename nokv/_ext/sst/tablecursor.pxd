@@ -19,11 +19,12 @@ cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size
 cdef inline bint may_be_long(const Cursor* c) noexcept nogil:
     """Return False if `long_value` would return None for the entry of a cursor or merge. This is much cheaper than that call.
 
-    A packed value is empty, but points at its stored bytes. Those begin with its size as a varint, which is tested for 4,096."""
+    A packed value is empty, but points at its stored bytes. Those begin with its size as a varint, which is tested for 4,096.
+    A long plain value is presented in the same way, with a larger varint."""
     return c.packed_in != NULL and c.value.data[0] >= 128 and c.value.data[1] >= 4096 >> 7
 
-# Return the packed value of a table cursor's entry without copying it: from the block cache, or unpacked into a new object.
-# Return None if it is short, can expire or is damaged, which load_value then handles. No block may be borrowed.
+# Return the value of a table cursor's entry without a copy: the walk's object, the block cache's, or one that it is unpacked into.
+# Return None if there is no such object or the value is damaged, which load_value then handles. No block may be borrowed.
 cdef bytes long_value(Cursor* c)
 
 # Record damage at the cursor's entry and invalidate the cursor.

@@ -46,6 +46,7 @@ from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.sst.cachedvalue cimport add_value, find_value, scan_admits, value_of
 from nokv._ext.sst.groups cimport GROUP_CONTINUED, TAG_PACKED, is_lz77, plain_part, unpack_value, unpacked_size
 from nokv._ext.sst.records cimport (
+    LONG_PLAIN_BYTES,
     Item,
     Walk,
     prefetch_directory,
@@ -408,6 +409,10 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
             # A scan may skip this entry, so leave the unpacking to load_value.
             tc.base.value = Slice(w.item.record.stored.data, 0)         # see `may_be_long`
             tc.base.packed_in = &tc.base
+        elif w.item.record.stored.size >= LONG_PLAIN_BYTES and tc.cached:
+            # Present it like a long packed value, so that a scan asks `long_value` for the object.
+            tc.base.value = Slice(<const uint8_t*>b"\xff\xff", 0)
+            tc.base.packed_in = &tc.base
         else:
             status = walk_value(w, &tc.base.value)
     tc.base.valid = w.valid
@@ -425,6 +430,9 @@ cdef bytes long_value(Cursor* c):
     cdef Slice contents, key = Slice(walk_key(w), w.item.key_size)
     cdef uint64_t version = 0
     cdef size_t size = 0
+    if not w.item.record.tag & TAG_PACKED:
+        w.wants_long_plain = True
+        return None if w.long_plain == NULL else <bytes>w.long_plain
     if w.item.record.is_delta or kind_of(w.item.version) != KIND_PUT or t.has_zstd \
             or unpacked_size(t, &w.group, &w.item.record, &size) != CURSOR_OK or not is_lz77(t.has_format_4, size):
         return None

@@ -42,6 +42,7 @@ ENGINE: Table = {
     "_ext.sst.groupwriter.MISSES_MAX": (0,),
     "_ext.sst.pointread.CACHED_BYTES_MIN": (0, 20),
     "_ext.sst.pointread.GETS_BEFORE_INDEX": (0, 1 << 20),
+    "_ext.sst.records.LONG_PLAIN_BYTES": (0, 20),
     "_ext.sst.recordwriter.DELTAS_PER_HASH_BYTE": (0, 1000),
     "_ext.sst.residency.ASKS_PAGE_CACHE": (0,),
     "_ext.sst.residency.EPOCH_US_PER_CHECK": (0, 1_000_000),
