@@ -105,15 +105,28 @@ def _validated_copy(serialized: set[str], model: Any, /, **changes: Any) -> Any:
     them, and would otherwise convert them a second time."""
     written = model.model_dump(include=serialized, by_alias=False, round_trip=True) if serialized else {}
     fields = dict(iter(model)) | written | changes
-    validated = functools.partial(type(model).model_validate, fields, by_alias=False, by_name=True)
+    kind: Any = type(model)
     try:
-        return validated()
+        return kind.model_validate(fields, by_alias=False, by_name=True)
     except ValueError as error:
-        # A strict model may refuse what it holds itself, such as the value that `use_enum_values` makes of a member.
-        unchanged = {(name,) for name in fields if name not in changes}
-        if not hasattr(error, "errors") or any(each["loc"][:1] not in unchanged for each in error.errors()):
+        errors = error.errors() if hasattr(error, "errors") else []
+        places = {each["loc"][:1] for each in errors if each["type"].endswith(("_type", "is_instance_of"))}
+        refused = [name for name in fields if (name,) in places and name not in changes and name in kind.model_fields]
+        if not refused:
             raise
-    return validated(strict=False)
+    # A strict model may refuse what it holds itself, such as the value that `use_enum_values` makes of a member.
+    # Only those fields are converted, because lax rules could also change the others.
+    for name in refused:
+        fields[name] = _adapter(kind, name).validate_python(fields[name], strict=False)
+    return kind.model_validate(fields, by_alias=False, by_name=True)
+
+
+@functools.lru_cache(maxsize=256)
+def _adapter(kind: Any, name: str) -> Any:
+    """Return a validator for the type of a model's field, without the model's configuration."""
+    import pydantic
+
+    return pydantic.TypeAdapter(kind.model_fields[name].annotation)
 
 
 def _constructed_copy(names: list[str], record: Any, /, **changes: Any) -> Any:

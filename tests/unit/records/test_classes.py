@@ -81,6 +81,21 @@ def test_patch_holds_only_the_new_values_to_the_rules_of_a_strict_model(db):
         jobs.patch(1, attempts="3")
 
 
+def test_patch_converts_no_field_that_a_strict_model_would_leave_alone(db):
+    class Parcel(pydantic.BaseModel, strict=True, use_enum_values=True):
+        id: int
+        status: HTTPStatus
+        code: Annotated[int | str, pydantic.Field(union_mode="left_to_right")]
+        attempts: int = 0
+
+    parcels = db.declare("parcels", key="id", value=Parcel)
+    parcels.put(1, Parcel(id=1, status=HTTPStatus.OK, code="007"))
+    assert parcels.patch(1, attempts=2).code == "007"
+    assert parcels.patch(1, code="008").code == "008"
+    with pytest.raises(nokv.UsageError, match="1 validation error for Parcel\nattempts"):
+        parcels.patch(1, attempts="3")
+
+
 def test_patch_returns_the_record_as_it_is_stored(db):
     boxes = db.declare("boxes", key="id", value=Box, indexes={"volume": "volume"})
     box = boxes.patch(boxes.add(Box(0)), size="large", side=2)
