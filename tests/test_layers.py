@@ -73,7 +73,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/commit.py",
         "nokv/client/txn/feed.py",
         "nokv/client/txn/finishing.py",
-        "nokv/client/txn/index_pages.py",
+        "nokv/client/together.py",
         "nokv/client/txn/listings.py",
         "nokv/client/txn/oracle.py",
         "nokv/client/txn/readpoint.py",

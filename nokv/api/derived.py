@@ -38,9 +38,18 @@ def insert(value: bytes, _key: bytes, stored: bytes | None) -> tuple[bytes, bool
     return (value, True) if stored is None else (stored, False)
 
 
-def is_insertion(change: Change[Any]) -> bool:
-    """Return True if the caller of this change expects its key to be missing."""
-    return isinstance(change, functools.partial) and change.func is insert
+def rewrite[T](
+    function: Callable[[bytes, bytes], tuple[bytes, T]], shown_key: object, key: bytes, stored: bytes | None
+) -> tuple[bytes, T]:
+    """With its first two arguments bound by `partial`, this is the `Change` of `patch`. The key must exist."""
+    if stored is None:
+        raise NotFound(f"no key {shown_key!r}")
+    return function(key, stored)
+
+
+def purpose_of(change: Change[Any]) -> object:
+    """Return `insert` or `rewrite` if a change is one of those. A client saves requests if it knows that."""
+    return change.func if isinstance(change, functools.partial) else None
 
 
 def _take_value(_key: bytes, stored: bytes | None) -> tuple[None, bytes | None]:

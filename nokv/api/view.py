@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from nokv._ext.typed.rows import Range, RowCodec
 from nokv._ext.typed.within import TransactionFamily
 from nokv.api.arguments import IN_MEMORY, as_bytes, check_same_database, copied, several
-from nokv.api.derived import MISSING, Change
+from nokv.api.derived import MISSING, Change, rewrite
 from nokv.api.numeric import Addition, CounterFormat, converted, whole_number
 from nokv.api.view_codecs import Codecs, codecs_for
 from nokv.errors import NotFound, UsageError
@@ -171,14 +171,12 @@ class View[K, V]:
         self._check_can_read("patch")
         patched = self._codecs.patcher.function_for(fields)
 
-        def patch(stored: bytes, data: bytes | None) -> tuple[bytes, V]:
-            if data is None:
-                raise NotFound(f"no key {key!r}")
+        def patch(stored: bytes, data: bytes) -> tuple[bytes, V]:
             record = patched(self._codec.value_at(stored, data), fields)
             value = as_bytes(self._codec.value_bytes(record), "value")
             return value, self._codec.value_at(stored, value)  # as a later read returns it
 
-        return patch
+        return partial(rewrite, patch, key)
 
     def _check_can_read(self, method: str) -> None:
         if self.raw._kind == "batch":

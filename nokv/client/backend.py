@@ -101,6 +101,9 @@ class Commit(NamedTuple):
     declared_ts: int = 0
     """The timestamp at which the client has read the declarations, or 0. A family that is fenced above it refuses the
     commit with NotFound."""
+    read_expiries: Mapping[bytes, int | None] | None = None
+    """For a commit by value, the expiries that some written keys of `values` must still have. Only the stores that know
+    declarations can compare them."""
 
 
 class Claim(Protocol):
@@ -124,6 +127,7 @@ class KnownDeclarations(Protocol):
 
     def keeper_of(self, space: Keyspace) -> Keeper | None: ...
     def governs(self, space: Keyspace) -> bool: ...
+    def are_recent(self) -> bool: ...
     def never_expires(self, space: Keyspace) -> bool: ...
     def check_known(self, space: Keyspace, version: int) -> None: ...
 
@@ -363,6 +367,10 @@ class Backend(ABC):
         for key in keys:
             expiries |= await self.expiries(key, key + b"\0", hold, deadline)
         return expiries
+
+    async def guess_expiries(self, key: bytes, deadline: float) -> dict[bytes, int | None]:
+        """Return the probable expiry of a raw key, if one request can tell it. Only a commit can confirm that."""
+        return {}
 
     # -- watching -----------------------------------------------------------------------------------------------------
     async def begin_watch(self, ranges: list[KeyRange], deadline: float) -> Hold:

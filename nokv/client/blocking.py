@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from nokv._ext.typed.queries import IndexQuery
     from nokv.api.numeric import Addition
     from nokv.client.watch import ClusterWatcher
+    from nokv.cluster.keyspace import Keyspace
 
 
 _locks: dict[int, threading.RLock] = {}  # by process id, because a fork may find the parent's lock held
@@ -739,6 +740,9 @@ class ClusterTransaction(Wrapper, TransactionMethods):
 
     def _assume_missing(self, key: bytes) -> None:
         self._inner._assume_missing(key)
+
+    def _expect_rewrite(self, space: Keyspace, key: bytes) -> None:
+        self._inner._expect_rewrite(space, key)
 
     def _write_as_is(self) -> None:
         self._inner._write_as_is()

@@ -213,6 +213,11 @@ class ClusterBackend(Backend):
 
         return await expiries_of(self.sender, keys, hold.timestamp, deadline)
 
+    async def guess_expiries(self, key: bytes, deadline: float) -> dict[bytes, int | None]:
+        from nokv.client.txn.listings import guess_expiries
+
+        return await guess_expiries(self.sender, key, deadline)
+
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         from nokv.client.txn.listings import read_expiries
 

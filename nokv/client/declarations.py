@@ -126,9 +126,13 @@ class Declarations:
 
     async def confirm(self, space: Keyspace, version: int, deadline: float) -> None:
         """Raise SchemaMismatch unless the newest records that were read before this call have this version."""
-        if self._backend.deadlines.now() - self.known.requested_s >= LEASE_S:
+        if not self.are_recent():
             await self.reload(deadline)
         self.check_known(space, version)
+
+    def are_recent(self) -> bool:
+        """Return True if a read may still rely on what the client knows."""
+        return self._backend.deadlines.now() - self.known.requested_s < LEASE_S
 
     def check_known(self, space: Keyspace, version: int) -> None:
         """Raise SchemaMismatch if the family is known to have another version."""

@@ -207,6 +207,7 @@ def steps() -> list[bytes]:
         step,
         encode_step(Resolve(9, [], commit_ts=0)),
         encode_step(CommitAtOnce(9, WRITES, checks={b"a": b""}, declared_ts=8)),
+        encode_step(CommitAtOnce(9, WRITES, checks={b"a": bytes(40)}, declared_ts=8)),  # a digest with an expiry
         encode_step(Add(9, [(b"a", b">7 2")], declared_ts=8)),
         encode_step(Fence(9, [(b"a", b"b")])),
         encode_step(CheckLocks(9, [(b"a", b"b")])),

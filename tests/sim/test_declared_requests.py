@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable
+from dataclasses import make_dataclass
 from functools import partial
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from nokv._ext.typed.rows import encode_int
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.client.declarations import LEASE_S
-from nokv.errors import Duplicate
+from nokv.errors import Duplicate, SchemaMismatch
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.records import Item, declare_items
 from tests.sim.cluster.stage import Stage, play
@@ -18,21 +19,21 @@ from tests.sim.cluster.stage import Stage, play
 
 class Rounds:
     """Counts the requests of a client to the stores and for timestamps. One that is sent after the answer to another
-    belongs to a later round."""
+    belongs to a later round. The request for a new range of commit ids, once in two seconds, does not count."""
 
     def __init__(self, stage: Stage, db: Any) -> None:
         self._stage, self._db = stage, db
         self._answered = 0
         self._sent: dict[object, int] = {}
-        hold = db.backend.oracle.hold
+        oracle, pool = db.backend.oracle, db.backend.sender.pool
+        oracle.hold = partial(self._counted, oracle.hold)
+        pool.call = partial(self._counted, pool.call)
 
-        async def counted_hold(*arguments: Any) -> Any:
-            own = self._answered + 1
-            found = await hold(*arguments)
-            self._answered = max(self._answered, own)
-            return found
-
-        db.backend.oracle.hold = counted_hold
+    async def _counted(self, request: Any, *arguments: Any) -> Any:
+        own = self._answered + 1
+        found = await request(*arguments)
+        self._answered = max(self._answered, own)
+        return found
 
     def submitted(self, address: str, request: Any) -> None:
         self._sent[address, request.request_id] = self._answered + 1
@@ -72,24 +73,68 @@ def test_a_put_without_indexes_takes_one_request():
     play(script)
 
 
-def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row():
+@pytest.mark.parametrize(("idle_s", "ttl_ms"), [(0, None), (LEASE_S, None), (0, 60_000), (LEASE_S, 60_000)])
+def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row(idle_s, ttl_ms):
     async def script(stage: Stage) -> dict[str, int]:
         db, items = await divided(stage, ["group", "tag", "name"])
         rounds = db.backend.sender.pool.tracer
+        await items.put(4, Item(4, "a", 4, "n4"), ttl_ms=ttl_ms)
         calls = {
             "add": lambda: items.add(Item(0, "b", 1, "new", ["x", "y"])),
             "put": lambda: items.put(1, Item(1, "b", 2, "other", ["x"])),
             "patch": lambda: items.patch(2, group="c", name="third"),
+            "patch that keeps an expiry": lambda: items.patch(4, group="c"),
             "delete": lambda: items.delete(3),
             "page": lambda: items.index("group").scan(prefix="a", reverse=True, limit=10),
             "page of keys": lambda: items.index("group").scan(prefix="a", limit=10, values=False),
             "find": lambda: items.index("name").find("N7"),
             "count": lambda: items.index("group").count(prefix="a"),
         }
-        return {name: await rounds.of(call) for name, call in calls.items()}
+        await asyncio.sleep(idle_s)
+        found = {name: await rounds.of(call) for name, call in calls.items()}
+        assert [await items.ttl(key) is not None for key in (2, 4)] == [False, ttl_ms is not None]
+        return found
 
     found = play(script)
     assert found == dict.fromkeys(found, 2) | {"add": 1}
+
+
+@pytest.mark.parametrize("names", [[], ["group"]])
+@pytest.mark.parametrize(("before_ms", "after_ms"), [(None, 60_000), (60_000, None), (60_000, 600_000)])
+def test_a_patch_keeps_an_expiry_that_has_changed_since_its_read(names, before_ms, after_ms):
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, names)
+        others = await declare_items(await stage.client(), [])
+        await items.put(2, Item(2, "a", 1), ttl_ms=60_000)
+        await items.put(1, Item(1, "a", 1), ttl_ms=before_ms)
+        assert await db.backend.sender.pool.tracer.of(partial(items.patch, 1, size=2)) == 2
+        commit = db.backend.commit
+
+        async def commit_after_a_put(*arguments: Any) -> int:
+            db.backend.commit = commit
+            await others.put(1, Item(1, "a", 2), ttl_ms=after_ms)  # The value stays the same.
+            return await commit(*arguments)
+
+        db.backend.commit = commit_after_a_put
+        await items.patch(1, group="b")
+        assert await items.get(1) == Item(1, "b", 2)
+        assert await items.ttl(1) == pytest.approx(after_ms, abs=5000)
+
+    play(script)
+
+
+@pytest.mark.parametrize("size", [7, "unreadable"])
+def test_a_patch_with_old_declarations_is_refused_after_an_upgrade(size):
+    async def script(stage: Stage) -> None:
+        _, items = await divided(stage, ["group"])
+        newer = make_dataclass("Item", [("id", int), ("group", str), ("size", type(size))])
+        upgrade = {2: lambda fields: {"id": fields["id"], "group": fields["group"], "size": size}}
+        others = await (await stage.client()).declare("items", key="id", value=newer, version=2, upgrade=upgrade)
+        with pytest.raises(SchemaMismatch, match="version"):
+            await items.patch(1, group="b")
+        assert await others.get(1) == newer(1, "a", size)
+
+    play(script)
 
 
 @pytest.mark.parametrize("stride", [0, 1, 5000])

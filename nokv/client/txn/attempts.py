@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from nokv._ext.base.scopes import Scope, current_rank
-from nokv.api.derived import Change, is_insertion, run_async_transaction, run_transaction
+from nokv.api.derived import Change, insert, purpose_of, rewrite, run_async_transaction, run_transaction
 from nokv.api.losses import REMOTE_QUICK_ATTEMPTS, Losses, check_attempts
 from nokv.api.ranges import first_overlap
 from nokv.api.types import Isolation, Range, Timeout
@@ -127,6 +127,8 @@ class Attempts:
         """End the caller's function. Neither its result nor its exception counts if the attempt is outdated."""
         last = self._last
         assert last is not None
+        if last._unconfirmed is not None:
+            last._doubt_unless_written(has_failed=error is not None)
         # `outdated` is the Conflict to raise. Ctrl-C and cancellation are no Exception, and pass unchanged.
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
@@ -220,14 +222,17 @@ class Attempts:
 def modifying(key: bytes | None, change: Change[Any], options: dict[str, Any]) -> Callable[[Any, Any], Any]:
     """Return the function that applies a `Change` in each attempt. It takes a transaction and a family's handle.
 
-    The first attempt of an insertion does not read its key. If that exists, the commit conflicts."""
-    may_assume = is_insertion(change)
+    The first attempt of an insertion does not read its key. If that exists, the commit conflicts. That of a rewrite
+    leaves other checks to the commit."""
+    purpose = purpose_of(change)
 
     def attempt(txn: Any, family: Any) -> Any:
-        nonlocal may_assume
-        if may_assume:
+        nonlocal purpose
+        if purpose is insert:
             txn._assume_missing(family._space.wrap(key))
-            may_assume = False
+        elif purpose is rewrite:
+            txn._expect_rewrite(family._space, key)
+        purpose = None
         return txn._modify(key, change, family=family, **options)
 
     return attempt

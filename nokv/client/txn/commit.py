@@ -52,7 +52,17 @@ from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of
 from nokv.client.txn.waves import STEP_KEYS_MAX, TimeLimit, waves_of
-from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
+from nokv.cluster.mvcc.requests import (
+    CommitAtOnce,
+    CommitLocks,
+    Forget,
+    Heartbeat,
+    Prewrite,
+    RollBack,
+    Step,
+    digest_of,
+    with_expiry,
+)
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
 from nokv.errors import Claimed, Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 
@@ -260,8 +270,17 @@ class Committer:
             step.waits_for_locks = True  # it holds no lock, so it may wait for one
             step.value_ttl_ms = self._commit.ttl_ms
             step.after_ts = self._after_ts
-            step.checks = {key: digest_of(value) for key, value in self._values.items()}
+            step.checks = self._checks_of(self._values)
         return step
+
+    def _checks_of(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the checks of a commit by value, for those of the keys that it has read."""
+        values = self._values or {}
+        checks = {key: digest_of(values[key]) for key in keys if key in values}
+        for key, expires_ms in (self._commit.read_expiries or {}).items():
+            if key in checks:
+                checks[key] = with_expiry(checks[key], expires_ms)
+        return checks
 
     async def _at_once_with_retries(self, step: CommitAtOnce, deadline: float) -> bool:
         """Repeat the step until it is answered. Return False if the keys turn out not to fit into one request."""
@@ -482,7 +501,7 @@ class Committer:
         )
         if self._values is not None:
             step.after_ts = self._after_ts
-            step.checks = {key: digest_of(self._values[key]) for key, _ in writes if key in self._values}
+            step.checks = self._checks_of([key for key, _ in writes])
         if self._parallel:
             # A reader decides a parallel commit by looking at all its locks, so the primary key lists the others.
             step.secondaries = self._written_keys()[1:] if PRIMARY in positions else []

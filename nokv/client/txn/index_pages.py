@@ -9,8 +9,7 @@ timestamp, it reads the newest entries as a guess. It then asks for their record
 timestamp, and needs a third request only for a record that has entered the page in between.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
@@ -26,6 +25,7 @@ from nokv.client.backend import Backend, Pair, Scan
 from nokv.client.declarations import Declarations
 from nokv.client.hold import Hold
 from nokv.client.readset import RangeRead, ReadSet
+from nokv.client.together import together
 from nokv.client.txn.pages import PAUSE
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.cluster.keyspace import Keyspace
@@ -86,7 +86,7 @@ class IndexPages:
         if self._walk is None:
             self._walk = _Walk(self._backend, read, *await _likely_place(declarations, read, self._deadline()))
         if point.known is None:
-            hold, _ = await _together(point.hold(), self._walk.guess(self._deadline()))
+            hold, _ = await together(point.hold(), self._walk.guess(self._deadline()))
         else:
             hold = await point.hold()
         deadline = self._deadline()
@@ -116,7 +116,7 @@ async def summarize_index(backend: Backend, read: IndexRead, summary: SummaryPla
         wanted = IndexRange(plan, query)
         tally = Tally(summary, hidden, len(plan.prefix), (query.first, query.last) if plan.is_unique else None)
         scan = Scan(hidden.wrap(wanted.low), hidden.wrap(wanted.high), values=plan.is_unique, follower=read.follower)
-        (data, _), _ = await _together(
+        (data, _), _ = await together(
             backend.read_keys(checked, hold.timestamp, deadlines.deadline(read.timeout_s), read.follower),
             tally.add_scan(backend, scan, hold, read.timeout_s),
         )
@@ -144,16 +144,6 @@ def _stored_plan(read: IndexRead, declaration: bytes | None) -> IndexPlan:
     """Return the plan of the index in a stored declaration. Raise unless it can answer."""
     keeper = None if declaration is None else keeper_to_read(read.space.name, declaration)
     return plan_to_read(keeper, read.space.name, read.query.plan, read.version)
-
-
-async def _together[A, B](first: Awaitable[A], second: Coroutine[Any, Any, B]) -> tuple[A, B]:
-    """Await both at once. An error of the first counts, and ends the second."""
-    task = asyncio.ensure_future(second)
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Its error may be of no concern.
-    try:
-        return await first, await task
-    finally:
-        task.cancel()
 
 
 class _Walk:
@@ -192,7 +182,7 @@ class _Walk:
         else:
             row = self.hidden.wrap(declaration_key(read.space.name))
             first_keys = [row, *(self._guessed or [_probe_key(read.space)])]
-            _, records = await _together(self._load_entries(hold), self._values(first_keys, hold, deadline))
+            _, records = await together(self._load_entries(hold), self._values(first_keys, hold, deadline))
             if (plan := _stored_plan(read, records[row])).prefix != wanted.plan.prefix:
                 return plan
             self._is_checked = True

@@ -222,6 +222,7 @@ class _Attempt:
             return self._commit.reads
         reads = ReadSet()
         reads.values.update(self._commit.values)
+        reads.expiries.update(self._commit.read_expiries or {})
         return reads
 
     async def check_own_reads(self) -> None:

@@ -63,6 +63,19 @@ async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadl
     return expiries
 
 
+async def guess_expiries(sender: Sender, key: bytes, deadline: float) -> dict[bytes, int | None]:
+    """See `Backend.guess_expiries`. After a failure, the caller asks with `expiries_of`, which repeats or raises."""
+    route = sender.cache.find(key)
+    if route is None or not route.leader_address:
+        return {}
+    request = admin_pb2.ExpiriesRequest(region_id=route.region.region_id, start_key=key, end_key=key + b"\0")
+    try:
+        answer = await sender.pool.call(route.leader_address, "Expiries", request, sender.deadlines.left(deadline) / 2)
+    except NoKVError:
+        return {}
+    return {key: answer.found[0].expires_at_ms if answer.found else None}
+
+
 class _SharedRequest:
     """One request and the watchers that wait for its page. It is cancelled when the last of them leaves."""
 

@@ -145,7 +145,7 @@ class Steps:
 
         It encodes the `CommitAtOnce` of `Committer` directly, without the objects that only a second attempt needs."""
         writes = commit.writes
-        if not writes or commit.expiries:
+        if not writes or commit.expiries or commit.read_expiries:
             return None
         first_key, _ = writes[0]
         last_key, _ = writes[-1]  # the writes are in key order

@@ -42,6 +42,7 @@ from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Restarts, Scan
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
+from nokv.client.together import together
 from nokv.client.txn.expiries import ExpiresAt, ExpiresAtAge, Expiry
 from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.overlay import OverlaidPages
@@ -95,6 +96,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     _lasting: dict[Keyspace, set[bytes]] | None = None  # the keys whose expiry was not read, as their family had none
     _block: Scope | None = None  # the scope of `with` or `async with`
     _assumed: list[bytes] | None = None  # the raw key of `_assume_missing`
+    _rewritten: list[bytes] | None = None  # the raw key of `_expect_rewrite`, until it is read
+    _unconfirmed: bytes | None = None  # that key, if only the commit will show that it has its handle's version
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
@@ -145,6 +148,37 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if self._lazy and self._reads is not None:
             self._reads.values[key] = None
             self._assumed = [key]
+
+    def _expect_rewrite(self, space: Keyspace, key: bytes) -> None:
+        """Say that a lazy transaction will only read this record and replace it. If its family is declared, the commit
+        can then check its expiry and its version. The caller must call `_doubt_unless_written` before the commit."""
+        declarations = self.backend.declarations
+        if self._lazy and self._reads is not None and declarations is not None and declarations.governs(space):
+            self._rewritten = [space.wrap(key)]
+
+    async def _read_to_rewrite(self, space: Keyspace, raw: list[bytes]) -> list[bytes | None] | None:
+        """Like `_read_lazily` for the key of `_expect_rewrite`. Read its expiry meanwhile, if it may have one."""
+        backend, (key,) = self.backend, raw
+        declarations, self._rewritten = backend.declarations, None
+        assert declarations is not None
+        expiries: dict[bytes, int | None] = {}
+        if is_lasting := declarations.never_expires(space):
+            values = await self._read_lazily(raw)
+        else:
+            await backend.deadlines.on_loop()
+            values, expiries = await together(self._read_lazily(raw), backend.guess_expiries(key, self._deadline()))
+        if values is not None and values != [None] and self._reads is not None:
+            self._reads.expiries.update(expiries)
+            if (is_lasting or expiries) and not declarations.are_recent():
+                self._unconfirmed = key
+        return values
+
+    def _doubt_unless_written(self, *, has_failed: bool) -> None:
+        """Set `outdated` if no commit will check the `_unconfirmed` record, which an upgrade may have converted."""
+        assert self._unconfirmed is not None
+        if has_failed or not any(own.values for own in self._writes.values()):
+            self.outdated = conflict_on(self._unconfirmed, "{} may have been upgraded")
+            unwrap_conflict(self.backend, self.outdated)
 
     async def _read_lazily(self, keys: list[bytes]) -> list[bytes | None] | None:
         """Return the values of these raw keys at an instant at which the earlier reads still hold.
@@ -227,7 +261,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             if paced is not None:
                 await paced.admit(self._deadline())
             try:
-                values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
+                if raw == self._rewritten:
+                    values = await self._read_to_rewrite(space, raw)
+                else:
+                    values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
                 if values is None:
                     hold = await point.hold()
                     values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), follower=False)
@@ -236,7 +273,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     paced.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
-            if space.name in self._versions and raw != self._assumed:  # An assumption has no version to confirm.
+            # An assumption has no version to confirm.
+            if space.name in self._versions and raw != self._assumed and self._unconfirmed is None:
                 await self._confirm(space)
             if pending is None:
                 return values
@@ -278,6 +316,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     async def _expiry_of(self, key: bytes, family: FamilyLike) -> Expiry | None:
         """Return the expiry that a key keeps when its value is replaced."""
+        if self._lazy and self._reads is not None and self._reads.expiries:  # `_read_to_rewrite` has read it.
+            unix_ms = self._reads.expiries[(await self.keyspace(family)).wrap(key)]
+            return None if unix_ms is None else ExpiresAt(unix_ms)
         declarations = self.backend.declarations
         if declarations is not None and declarations.never_expires(space := await self.keyspace(family)):
             own = self._writes.get(space.name)
@@ -616,7 +657,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if self.backend.unfixed:
             await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
-        hold, began_s = await self._start_of_commit(point, pending, deadline, by_value=values is not None)
+        read_expiries = reads.expiries if self._lazy and reads is not None else None  # those of `_read_to_rewrite`
+        hold, began_s = await self._start_of_commit(
+            point, pending, deadline, by_value=values is not None, keeps_expiry=bool(read_expiries)
+        )
         created_ms = hold.time_ms + int((self.created_s - began_s) * 1000) + 1  # + 1 rounds up
         writes, expiries, cleared = _raw_writes(pending, spaces, created_ms)
 
@@ -629,6 +673,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         # 4. Commit.
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
+        if read_expiries:
+            commit = commit._replace(read_expiries=read_expiries)
         if len(writes) > SMALL_KEYS_MAX:  # The timeout is for the servers, and the time so far grows with the writes.
             deadline = self._deadline()
         pacing = self.backend.pacing
@@ -645,14 +691,20 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             raise
 
     async def _start_of_commit(
-        self, point: ReadPoint, pending: dict[str, PendingWrites[Expiry]], deadline: float, *, by_value: bool
+        self,
+        point: ReadPoint,
+        pending: dict[str, PendingWrites[Expiry]],
+        deadline: float,
+        *,
+        by_value: bool,
+        keeps_expiry: bool,
     ) -> tuple[Hold, float]:
         """Return the `hold` and `began_s` of the commit: the snapshot, or for a small commit by value only an id."""
         if not by_value:
             return await point.hold(), point.requested_s
-        # Expiries, range deletes and large writes need a real timestamp.
+        # New expiries, range deletes and large writes need a real timestamp.
         for own in pending.values():
-            if own.expiries or own.erased or not is_small(own.values.items()):
+            if (own.expiries and not keeps_expiry) or own.erased or not is_small(own.values.items()):
                 began_s = point.clock()
                 return await self.backend.begin(deadline), began_s
         # Otherwise the id from `begin` will do, while it is recent.

@@ -85,13 +85,17 @@ class PromotedData:
 
     def expires(self, raw: bytes) -> bool:
         """Return True if this key has a promoted value with a time to live."""
+        return self.expiry(raw) is not None
+
+    def expiry(self, raw: bytes) -> int | None:
+        """Return the Unix time in milliseconds at which the promoted value of this key expires, if it does."""
         space = self._space_of(raw)
         # A DB knows whether any of its values may expire. An engine without that flag has to be searched.
         if space is None or not getattr(self._engine, "_expiring", True):
-            return False
+            return None
         key = space.unwrap(raw)
         with self.family(space).iterator(key, key + b"\0") as rows:
-            return bool(rows.seek_first()) and rows.expires_at_ms is not None
+            return rows.expires_at_ms if rows.seek_first() else None
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False, values: bool = True) -> Iterator[Pair]:
         """Yield the raw keys of [low, high) with their values. Without `values`, these are empty and are not read."""

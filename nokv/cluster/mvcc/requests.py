@@ -20,7 +20,7 @@ from hashlib import blake2b
 from typing import ClassVar, Self
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT
-from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
+from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes, decode_write, write_extras
 from nokv._ext.cluster.steps import GroupRun
 from nokv._ext.cluster.transaction import (
     COUNTS_VERSIONS,
@@ -33,14 +33,16 @@ from nokv._ext.cluster.transaction import (
 from nokv._ext.db.db import Core
 from nokv.cluster.keyspace import KeyRange
 from nokv.cluster.mvcc import addition, fences, range_steps, steps
-from nokv.cluster.mvcc.locks import decode_lock
+from nokv.cluster.mvcc.locks import KIND_PUT, decode_lock
+from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.ranges import RangeDeletes
 from nokv.cluster.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader, ReadView
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
-from nokv.cluster.mvcc.view import RegionView
+from nokv.cluster.mvcc.view import RegionView, versions_of
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import KeyLocked, UsageError
 
+DIGEST_BYTES = 32
 LOCKS_AT_ONCE = 1024
 """Maximum number of locks that one RESOLVE finishes."""
 TIMESTAMP_LIMIT = 1 << 63
@@ -155,7 +157,7 @@ class WriteStep(Step):
     expiries: dict[bytes, int] = field(default_factory=dict)
     """For each written key that has a time to live, the Unix time in milliseconds at which its value expires."""
     checks: dict[bytes, bytes] | None = None
-    """For a commit by value, the `digest_of` the value that each key must have.
+    """For a commit by value, the `digest_of` the value that each key must have, perhaps `with_expiry`.
 
     Unless it is None, only these checks can conflict, and `start_ts` merely identifies the transaction.
     """
@@ -538,7 +540,12 @@ _BAD_GROUP = "malformed step: a group is empty, or holds a step that must be sen
 
 def digest_of(value: bytes | None) -> bytes:
     """Return the bytes that stand for a value in `WriteStep.checks`. They are empty for a missing key."""
-    return b"" if value is None else blake2b(value, digest_size=32).digest()
+    return b"" if value is None else blake2b(value, digest_size=DIGEST_BYTES).digest()
+
+
+def with_expiry(digest: bytes, expires_ms: int | None) -> bytes:
+    """Return the check that an existing value has this digest, and expires at this Unix time or never."""
+    return digest + (expires_ms or 0).to_bytes(8, "little")
 
 
 # -- the encoding -----------------------------------------------------------------------------------------------------
@@ -749,7 +756,7 @@ def _dispatch(
                 written=written,
             )
             if step.checks and records:  # Without records, the step was refused or had been carried out before.
-                return _checked(step, answer, records, reader or MvccReader(view))
+                return _checked(step, answer, records, view, reader or MvccReader(view))
             return answer
         case PutIfVersion():
             commit_ts = max(next_ts, start_ts + 1)
@@ -785,7 +792,7 @@ def _dispatch(
                 secondaries=step.secondaries,
             )
             if step.checks and records:  # Without records, the step was refused or had been carried out before.
-                return _checked(step, answer, records, reader or MvccReader(view))
+                return _checked(step, answer, records, view, reader or MvccReader(view))
             return answer
         case CommitLocks():
             return steps.commit(
@@ -888,7 +895,7 @@ def _expiries(step: CommitAtOnce, commit_ts: int, now_ms: int) -> dict[bytes, in
     return {key: expires_ms for key, _ in step.mutations}
 
 
-def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccReader) -> Answer:
+def _checked(step: WriteStep, answer: Answer, records: Records, view: ReadView, reader: MvccReader) -> Answer:
     """Return `answer` if every checked key has the expected value. Otherwise discard the records and say why."""
     checks = step.checks or {}
     keys = list(checks)
@@ -899,10 +906,23 @@ def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccRead
             _, lock = value.lock
             records.clear()
             return Answer(Outcome.LOCKED, decode_lock(lock).start_ts, key, lock)
-        if digest_of(value) != checks[key]:
+        found = digest_of(value)
+        if found and len(checks[key]) > DIGEST_BYTES:
+            found = with_expiry(found, _stored_expiry(view, key))
+        if found != checks[key]:
             records.clear()
             return Answer(Outcome.CONFLICT, key=key)
     return answer
+
+
+def _stored_expiry(view: ReadView, key: bytes) -> int | None:
+    """Return the expiry of a key that has a value. It is 0 or None if that never expires."""
+    for _, record in versions_of(view, key):
+        kind, _, _ = decode_write(record)
+        if kind == KIND_PUT:
+            expires_ms, _ = write_extras(record)
+            return expires_ms
+    return (view.promoted if isinstance(view, RegionView) else PromotedData(view)).expiry(key)
 
 
 def _put_if_version(
