@@ -139,6 +139,13 @@ def _definitions(indexes: Mapping[str, Any] | None) -> tuple[Definition, ...]:
     return tuple(found)
 
 
+@dataclass(frozen=True, slots=True)
+class _Unnumbered:
+    """A new record that may be invalid until it has its number."""
+
+    record: Any
+
+
 class Declared:
     """What the views of a declared family share. `declaration` is as it was at `declare`, and `schema` is that of the
     class."""
@@ -174,11 +181,12 @@ class Declared:
             )
         return found
 
-    def attempt(self, key: Any, data: bytes) -> tuple[Any, bytes, Change[bool]] | None:
+    def attempt(self, key: Any, data: bytes | _Unnumbered) -> tuple[Any, bytes, Change[bool]] | None:
         """Return an attempt to add a `prepared` record: a key, its bytes, and a change that returns False if it exists.
 
         Return None if `numbers.reserve` must be called first."""
         if key is not None:
+            assert not isinstance(data, _Unnumbered)
             stored = self._codec.key_bytes(key)
             if self._is_numbered and self.numbers.note(key):  # No later record may be given this number.
                 return None
@@ -186,7 +194,9 @@ class Declared:
         number = self.numbers.take()
         if number is None:
             return None
-        if self._key_position is not None and self._known is not None:
+        if isinstance(data, _Unnumbered):
+            data = self._codec.value_bytes(self._numbered(data.record, number))
+        elif self._key_position is not None and self._known is not None:
             data = self._known.with_field(data, self._key_position, b"%d" % number)
         elif self._schema.key_fields:
             data = self._codec.value_bytes(self._numbered(self._codec.value_at(None, data), number))
@@ -199,7 +209,7 @@ class Declared:
             problem = f"the family {self._arguments.name!r} has the key {key!r:.200} already"
             raise Duplicate(problem, hint="put replaces a record")
 
-    def prepared(self, record: Any) -> tuple[Any, bytes]:
+    def prepared(self, record: Any) -> tuple[Any, bytes | _Unnumbered]:
         """Return the key of a new record, or None if it is to get a number, and its value."""
         if self._key_of is None:
             if not self._is_numbered:
@@ -214,8 +224,8 @@ class Declared:
             raise
         if self._is_numbered and not key:
             is_readable = self._may_be_none if key is None else not self._has_constraint
-            if not is_readable:  # `attempt` replaces this number, and may have to decode the record for that.
-                record = self._numbered(record, 1)
+            if not is_readable:
+                return None, _Unnumbered(record)
             key = None
         elif key is None:
             raise UsageError(

@@ -234,7 +234,11 @@ class Voucher(msgspec.Struct):
     id: Annotated[int, msgspec.Meta(ge=1000)] | None = None
 
 
-@pytest.mark.parametrize("kind", [Ticket, Voucher])
+class Coupon(msgspec.Struct):
+    id: Annotated[int, msgspec.Meta(ge=1000)] = 0
+
+
+@pytest.mark.parametrize("kind", [Ticket, Voucher, Coupon])
 def test_add_stores_no_number_that_the_class_could_not_read(db, kind):
     records = db.declare("records", key="id", value=kind)
     with pytest.raises(nokv.UsageError, match="1000"):
