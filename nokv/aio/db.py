@@ -7,13 +7,13 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any
 
 from nokv._ext.base.batch import WriteBatch
-from nokv._ext.base.scopes import Outside, Scope, check_write
+from nokv._ext.base.scopes import Outside, Scope, check_write, current_rank
 from nokv._ext.db.inline import DEFERRED
 from nokv._ext.shared.db import SharedCore
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, PendingSnapshot, Reads, Writes
@@ -28,6 +28,7 @@ from nokv.engine.db import DB
 from nokv.engine.server_api import new_batch
 from nokv.engine.sst.external import ExportedFile
 from nokv.engine.transaction import Transaction
+from nokv.env.joined import JoinedCall
 from nokv.env.ports import Buffer
 from nokv.errors import Conflict
 
@@ -155,6 +156,12 @@ class AsyncDB(Reads, Writes):
 
     def _outside(self) -> contextlib.AbstractContextManager[None]:
         return Outside()
+
+    def _joined(self, function: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Awaitable[None]]:
+        """Return a function whose concurrent callers share one call of this one."""
+        joined = JoinedCall(function, begins_at_once=True)
+        # A transaction with priority must not wait for a call that its own claim may be holding back.
+        return lambda: function() if current_rank(self._target) else joined()
 
     def _check_can_declare(self) -> None:
         self._target._check_can_declare()

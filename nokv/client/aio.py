@@ -652,7 +652,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     def _joined(self, function: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Awaitable[None]]:
         """Return a function whose concurrent callers share one call of this one."""
-        from nokv.client.joined import JoinedCall
+        from nokv.env.joined import JoinedCall
 
         return JoinedCall(function)
 

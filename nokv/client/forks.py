@@ -17,7 +17,6 @@ LAZY_MODULES = (
     "nokv.client.counters",
     "nokv.client.declarations",
     "nokv.client.encodings",
-    "nokv.client.joined",
     "nokv.client.txn.adding",
     "nokv.client.txn.claims",
     "nokv.client.txn.commit",
@@ -31,6 +30,7 @@ LAZY_MODULES = (
     "nokv.client.txn.versions",
     "nokv.client.watch",
     "numbers",
+    "nokv.env.joined",
 )
 """The modules that calls import on first use. A child would wait forever for one that another thread was importing."""
 

@@ -77,9 +77,9 @@ class Numbers:
             finish(self._reserve())
 
     async def reserve(self) -> None:
-        """Like `reserve_blocking`. On a cluster, the tasks that call this together share one block."""
+        """Like `reserve_blocking`. The tasks that call this together share one block."""
         if self._joined is None:
-            self._joined = self._db._joined(self._reserve) if self._is_cluster else self._reserve
+            self._joined = self._db._joined(self._reserve)
         self._waiting += 1
         try:
             with self._db._outside():
@@ -88,7 +88,7 @@ class Numbers:
             self._waiting -= 1
 
     async def _reserve(self) -> None:
-        given, wanted = self._given, max(self._waiting, 1) if self._is_cluster else 1
+        given, wanted = self._given, max(self._waiting, 1)
         size = min(wanted + self._used // self._used_per_reserved, BLOCK_MAX)
         # Keys such as timestamps rise in wide steps, and would otherwise pass the counter at each call.
         expected = given + min(self._stride * (size - 1), given // 8, (NUMBER_MAX - given) // 8)
