@@ -17,6 +17,7 @@ LAZY_MODULES = (
     "nokv.client.counters",
     "nokv.client.declarations",
     "nokv.client.encodings",
+    "nokv.client.reserving",
     "nokv.client.txn.adding",
     "nokv.client.txn.claims",
     "nokv.client.txn.commit",
