@@ -392,7 +392,7 @@ class AsyncWrites(AsyncReads):
             backend.counters.increment,
             (space, key, added, ttl_ms),
             backend.deadlines.timeout(timeout_s),
-            lambda function: self._run(function, ATTEMPTS_MAX, timeout_s, isolation=None),
+            lambda function: self._run(function, ATTEMPTS_MAX, timeout_s, isolation=None, tells_time=False),
         )
         writes = self._writes(backend)
         if isinstance(writes, Backend):
@@ -446,12 +446,20 @@ class AsyncWrites(AsyncReads):
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         check_write(self.backend)
         isolation = self.backend.one_key_isolation
-        return await self._run(lambda txn: function(txn, self), ATTEMPTS_MAX, timeout_s, isolation)
+        return await self._run(lambda txn: function(txn, self), ATTEMPTS_MAX, timeout_s, isolation, tells_time=False)
 
     def _run[T](
-        self, function: Callable[[Any], Awaitable[T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
+        self,
+        function: Callable[[Any], Awaitable[T]],
+        attempts_max: int,
+        timeout_s: Timeout,
+        isolation: Isolation,
+        *,
+        tells_time: bool = True,
     ) -> Awaitable[T]:
-        return Attempts(self.backend, self.backend.task_turns, attempts_max, timeout_s, isolation).run_async(function)
+        backend = self.backend
+        attempts = Attempts(backend, backend.task_turns, attempts_max, timeout_s, isolation, tells_time=tells_time)
+        return attempts.run_async(function)
 
 
 class AsyncClusterFamily(AsyncWrites):

@@ -295,6 +295,10 @@ class Backend(ABC):
         """Keep the versions of this timestamp while `hold` is referenced, if the server can."""
 
     # -- calls without a timestamp ------------------------------------------------------------------------------------
+    def has_commit_id(self) -> bool:
+        """Return False if `commit_id` would now wait for a request, beside which the caller may want to read."""
+        return True
+
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         """Return the `hold` and `began_s` for a small commit by value. This rarely needs a request."""
         began_s = self.deadlines.now()

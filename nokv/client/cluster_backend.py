@@ -176,6 +176,9 @@ class ClusterBackend(Backend):
     def keep(self, hold: Hold) -> None:
         self.oracle.keep(hold)
 
+    def has_commit_id(self) -> bool:
+        return self.oracle.has_commit_id()
+
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         return await self.oracle.commit_id(deadline)
 

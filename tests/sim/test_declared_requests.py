@@ -11,6 +11,7 @@ import pytest
 from nokv._ext.typed.rows import encode_int
 from nokv.api.hidden import RECORDS_FAMILY
 from nokv.client.declarations import LEASE_S
+from nokv.client.txn.oracle import IDS_S
 from nokv.errors import Duplicate, SchemaMismatch
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.records import Item, declare_items
@@ -18,15 +19,15 @@ from tests.sim.cluster.stage import Stage, play
 
 
 class Rounds:
-    """Counts the requests of a client to the stores and for timestamps. One that is sent after the answer to another
-    belongs to a later round. The request for a new range of commit ids, once in two seconds, does not count."""
+    """Counts the requests of a client to the stores and the coordinators. One that is sent after the answer to
+    another belongs to a later round."""
 
     def __init__(self, stage: Stage, db: Any) -> None:
         self._stage, self._db = stage, db
         self._answered = 0
         self._sent: dict[object, int] = {}
-        oracle, pool = db.backend.oracle, db.backend.sender.pool
-        oracle.hold = partial(self._counted, oracle.hold)
+        control, pool = db.backend.sender.control, db.backend.sender.pool
+        control._call = partial(self._counted, control._call)
         pool.call = partial(self._counted, pool.call)
 
     async def _counted(self, request: Any, *arguments: Any) -> Any:
@@ -41,9 +42,14 @@ class Rounds:
     def received(self, address: str, replies: list[Any]) -> None:
         self._answered = max(self._answered, *(self._sent.get((address, reply.request_id), 0) for reply in replies))
 
-    async def of(self, call: Any) -> int:
-        """Return the number of rounds of `await call()`."""
+    async def of(self, call: Any, *, is_idle: bool = False) -> int:
+        """Return the number of rounds of `await call()`. An idle client has old declarations and no commit ids."""
         await self._stage.cleaned_up(self._db)
+        backend = self._db.backend
+        if is_idle:
+            await asyncio.sleep(max(IDS_S, LEASE_S))
+        else:
+            await backend.oracle._refill(backend.deadlines.deadline(None), used_up=False)
         self._answered, self._sent = 0, {}
         await call()
         return self._answered
@@ -73,15 +79,15 @@ def test_a_put_without_indexes_takes_one_request():
     play(script)
 
 
-@pytest.mark.parametrize(("idle_s", "ttl_ms"), [(0, None), (LEASE_S, None), (0, 60_000), (LEASE_S, 60_000)])
-def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row(idle_s, ttl_ms):
+@pytest.mark.parametrize(("is_idle", "ttl_ms"), [(False, None), (True, None), (False, 60_000), (True, 60_000)])
+def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row(is_idle, ttl_ms):
     async def script(stage: Stage) -> dict[str, int]:
         db, items = await divided(stage, ["group", "tag", "name"])
         rounds = db.backend.sender.pool.tracer
         await items.put(4, Item(4, "a", 4, "n4"), ttl_ms=ttl_ms)
         calls = {
             "add": lambda: items.add(Item(0, "b", 1, "new", ["x", "y"])),
-            "put": lambda: items.put(1, Item(1, "b", 2, "other", ["x"])),
+            "put": lambda: items.put(1, Item(1, "b", 2, "other", ["x"]), ttl_ms=ttl_ms),
             "patch": lambda: items.patch(2, group="c", name="third"),
             "patch that keeps an expiry": lambda: items.patch(4, group="c"),
             "delete": lambda: items.delete(3),
@@ -90,13 +96,32 @@ def test_writes_and_pages_with_indexes_take_at_most_two_requests_in_a_row(idle_s
             "find": lambda: items.index("name").find("N7"),
             "count": lambda: items.index("group").count(prefix="a"),
         }
-        await asyncio.sleep(idle_s)
-        found = {name: await rounds.of(call) for name, call in calls.items()}
+        found = {name: await rounds.of(call, is_idle=is_idle) for name, call in calls.items()}
         assert [await items.ttl(key) is not None for key in (2, 4)] == [False, ttl_ms is not None]
         return found
 
     found = play(script)
-    assert found == dict.fromkeys(found, 2) | {"add": 1}
+    assert found == dict.fromkeys(found, 2) | {"add": 2 if is_idle else 1}
+
+
+def test_a_put_with_a_time_to_live_sees_a_write_between_its_read_and_its_timestamp():
+    async def script(stage: Stage) -> None:
+        db, items = await divided(stage, ["group"])
+        await items.put(2, Item(2, "a", 1), ttl_ms=60_000)
+        others = await declare_items(await stage.client(), [])
+        begin = db.backend.begin
+
+        async def begin_after_a_put(deadline: float) -> Any:
+            db.backend.begin = begin
+            await others.put(1, Item(1, "between", 1))
+            return await begin(deadline)
+
+        db.backend.begin = begin_after_a_put
+        await items.put(1, Item(1, "c", 1), ttl_ms=60_000)
+        assert 59_000 < await items.ttl(1) < 61_000
+        assert await items.index("group").scan(start="b", values=False) == [1]
+
+    play(script)
 
 
 @pytest.mark.parametrize("names", [[], ["group"]])
@@ -169,7 +194,7 @@ def test_an_add_with_a_time_to_live_takes_a_timestamp_too():
         db, items = await divided(stage, ["group"])
         add = partial(items.add, Item(0, "b", 1), ttl_ms=60_000)
         await add()  # The first record that expires changes the family's fence.
-        assert await db.backend.sender.pool.tracer.of(add) == 2
+        assert await db.backend.sender.pool.tracer.of(add, is_idle=True) == 2
         assert 59_000 < await items.ttl(12) <= 60_000
 
     play(script)

@@ -48,7 +48,14 @@ class Attempts:
     _wait: Callable[[Coroutine[Any, Any, None]], None]  # that of `run`
 
     def __init__(
-        self, backend: Backend, turns: WaitingQueue, attempts_max: int, timeout_s: Timeout, isolation: Isolation
+        self,
+        backend: Backend,
+        turns: WaitingQueue,
+        attempts_max: int,
+        timeout_s: Timeout,
+        isolation: Isolation,
+        *,
+        tells_time: bool = True,
     ) -> None:
         if attempts_max < 1:
             check_attempts(attempts_max)
@@ -60,6 +67,7 @@ class Attempts:
         self._left = attempts_max  # the attempts that have not begun
         self._timeout_s = timeout_s
         self._isolation = isolation
+        self._tells_time = tells_time  # See `AsyncClusterTransaction`.
         self._lazy = isolation != "snapshot" and backend.commits_by_value
 
     def run[T](
@@ -116,7 +124,9 @@ class Attempts:
         """Create the transaction of the next attempt."""
         self._left -= 1
         lazy = self._lazy and self._left > 0
-        last = self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
+        last = self._last = AsyncClusterTransaction(
+            self._backend, self._timeout_s, self._isolation, lazy=lazy, tells_time=self._tells_time
+        )
         self._reads = last.reads
         return last
 

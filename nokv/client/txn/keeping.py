@@ -5,11 +5,12 @@ commit, which the stores check. The program has not made these reads, so after a
 again, and this derives everything anew.
 
 The first attempt of a commit by value reads the newest values, and merely assumes that each new unique value is free.
-It thus needs at most one request before the commit. Every other attempt reads all that it needs at its own timestamp.
+It thus needs at most one request before the commit, which may be made while the commit waits for its timestamp. Every
+other attempt reads all that it needs at its own timestamp.
 """
 
 import contextlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 from typing import Any, NamedTuple
 
 from nokv._ext.base.pending import PendingWrites
@@ -48,18 +49,32 @@ class RangeTooLarge(UsageError):
     end = b""
 
 
+async def read_ahead(
+    backend: Backend, written: Written, known: Container[bytes], deadline: float
+) -> dict[bytes, bytes | None]:
+    """Return the newest values that `kept` will need beside those of the raw keys `known`, if one request gets them."""
+    declarations = Declarations.of(backend)
+    keys: list[bytes] = []
+    for space, own in written:
+        if Changes(declarations.keeper_of(space), own.classes, keep_unknown).needs_old:
+            keys += [key for key in space.wrap_keys(list(own.values)) if key not in known]
+    values = await backend.read_newest(keys, deadline) if keys else None
+    return {} if values is None else dict(zip(keys, values, strict=True))
+
+
 async def kept(
     backend: Backend,
     commit: Commit,
     written: Written,
     versions: Mapping[str, int],
     lasting: Mapping[Keyspace, Collection[bytes]],
+    ahead: Mapping[bytes, bytes | None],
     deadline: float,
     *,
     may_assume: bool,
 ) -> Kept:
     """Hold `commit` to the declarations. `versions` has those that the program's handles have declared, and `lasting`
-    the keys whose records the transaction has taken never to expire.
+    the keys whose records the transaction has taken never to expire. `ahead` is the result of `read_ahead`.
 
     Raise UsageError for a record that does not fit, Duplicate, and SchemaMismatch."""
     has_ranges = any(own.erased and own.erased != WHOLE_FAMILY for _, own in written)
@@ -71,7 +86,7 @@ async def kept(
         if doubted:
             await _check_lasting(backend, commit, doubted, limit.deadline)
         # A comparison of values would not notice a time to live that one of those records gets from now on.
-        attempt = _Attempt(backend, commit, known, limit, by_value=by_value and not doubted)
+        attempt = _Attempt(backend, commit, known, limit, ahead, by_value=by_value and not doubted)
         try:
             for space, own in written:
                 keeper = known.keepers.get(space.id)
@@ -114,12 +129,22 @@ async def _declarations_for(backend: Backend, commit: Commit, written: Written, 
 class _Attempt:
     """The writes and the further reads of one attempt, in raw keys."""
 
-    def __init__(self, backend: Backend, commit: Commit, known: Known, limit: TimeLimit, *, by_value: bool) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        commit: Commit,
+        known: Known,
+        limit: TimeLimit,
+        ahead: Mapping[bytes, bytes | None],
+        *,
+        by_value: bool,
+    ) -> None:
         self._backend = backend
         self._commit = commit
         self._known = known
         self._limit = limit
         self._by_value = by_value
+        self._ahead = ahead if by_value else {}  # Only a comparison of values shows that they still hold.
         self._writes = dict(commit.writes)
         self._expiries = dict(commit.expiries)
         self._cleared: list[KeyRange] = list(commit.cleared)
@@ -203,6 +228,9 @@ class _Attempt:
         found = self._reads.values
         own = self._commit.values if self._by_value and self._commit.values is not None else {}
         missing = [key for key in keys if key not in own]
+        if self._ahead:
+            found.update((key, self._ahead[key]) for key in missing if key in self._ahead)
+            missing = [key for key in missing if key not in self._ahead]
         found.update(zip(missing, await self._read(missing), strict=True))
         return [own[key] if key in own else found[key] for key in keys]
 

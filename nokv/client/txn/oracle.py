@@ -14,6 +14,7 @@ import copy
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from operator import length_hint
 
 from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.coordinators import FOR_IDS, Coordinators
@@ -79,6 +80,11 @@ class Oracle:
         )
         self._sender.seen_ts = first + AHEAD
         return first + AHEAD
+
+    def has_commit_id(self) -> bool:
+        """Return True if `commit_id` would need no request now."""
+        ids, requested_s = self._ids
+        return length_hint(ids) > 0 and self._deadlines.now() - requested_s < IDS_S
 
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         """Return a recent timestamp that no other transaction has, and the time at which it was requested.

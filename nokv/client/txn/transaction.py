@@ -100,18 +100,28 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     _unconfirmed: bytes | None = None  # that key, if only the commit will show that it has its handle's version
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
+    _read_ahead: Mapping[bytes, bytes | None] = {}  # old values that the commit has read for its indexes, by raw key
     _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
 
     def __init__(
-        self, backend: Backend, timeout_s: Timeout, isolation: Isolation = None, *, lazy: bool = False
+        self,
+        backend: Backend,
+        timeout_s: Timeout,
+        isolation: Isolation = None,
+        *,
+        lazy: bool = False,
+        tells_time: bool = True,
     ) -> None:
-        """A `lazy` transaction takes no timestamp until it needs one. Its caller must repeat it if it is `outdated`."""
+        """A `lazy` transaction takes no timestamp until it needs one. Its caller must repeat it if it is `outdated`.
+
+        Unless it `tells_time`, by `snapshot_ms` and `now_ms`, it also begins without a commit id."""
         backend.deadlines.timeout(timeout_s)  # raises now for a bad timeout or a closed client
         if isolation is not None:
             check_isolation(isolation)
         self.backend = backend
         self._timeout_s = timeout_s
         self._lazy = lazy  # `_take_snapshot` clears this, and it is never set again
+        self._tells_time = tells_time
         take = self._take_snapshot if lazy else backend.begin
         self._point: ReadPoint | None = ReadPoint(backend, timeout_s, take=take)  # None once it has ended
         self.clock = self._point.clock
@@ -134,10 +144,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     async def begin(self) -> None:
         """Wait for the snapshot. `async with` and the first read do this."""
         point = self._check()
-        if self._lazy:
-            self._commit_id = await self.backend.commit_id(self._deadline())
-        else:
+        if not self._lazy:
             await point.hold()
+        elif self._tells_time:
+            self._commit_id = await self.backend.commit_id(self._deadline())
 
     # -- reading without a timestamp ----------------------------------------------------------------------------------
     def _assume_missing(self, key: bytes) -> None:
@@ -194,9 +204,15 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 return None
         if self._reading:  # Two concurrent reads would not repeat each other's keys, and could see two instants.
             return None
+        backend, deadline = self.backend, self._deadline()
         self._reading = True
         try:
-            values = await self.backend.read_newest([*known, *keys], self._deadline())
+            if self._commit_id is not None or backend.has_commit_id():
+                values = await backend.read_newest([*known, *keys], deadline)
+            else:
+                await backend.deadlines.on_loop()
+                reading = backend.read_newest([*known, *keys], deadline)
+                values, self._commit_id = await together(reading, backend.commit_id(deadline))
         finally:
             self._reading = False
         if values is None or not self._lazy:  # a concurrent read may have taken a timestamp meanwhile
@@ -658,9 +674,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
         read_expiries = reads.expiries if self._lazy and reads is not None else None  # those of `_read_to_rewrite`
-        hold, began_s = await self._start_of_commit(
-            point, pending, deadline, by_value=values is not None, keeps_expiry=bool(read_expiries)
-        )
+        if values is None:
+            hold, began_s = await point.hold(), point.requested_s
+        else:
+            hold, began_s = await self._start_by_value(
+                point, written, values, deadline, keeps_expiry=bool(read_expiries)
+            )
         created_ms = hold.time_ms + int((self.created_s - began_s) * 1000) + 1  # + 1 rounds up
         writes, expiries, cleared = _raw_writes(pending, spaces, created_ms)
 
@@ -690,29 +709,40 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             self.lost_writes = list(writes)
             raise
 
-    async def _start_of_commit(
-        self,
-        point: ReadPoint,
-        pending: dict[str, PendingWrites[Expiry]],
-        deadline: float,
-        *,
-        by_value: bool,
-        keeps_expiry: bool,
+    async def _start_by_value(
+        self, point: ReadPoint, written: Written, known: Container[bytes], deadline: float, *, keeps_expiry: bool
     ) -> tuple[Hold, float]:
-        """Return the `hold` and `began_s` of the commit: the snapshot, or for a small commit by value only an id."""
-        if not by_value:
-            return await point.hold(), point.requested_s
+        """Return the `hold` and `began_s` of a commit by value, which has read the raw keys `known`.
+
+        If that takes a request, read the old values that the indexes need meanwhile."""
+        backend = self.backend
         # New expiries, range deletes and large writes need a real timestamp.
-        for own in pending.values():
-            if (own.expiries and not keeps_expiry) or own.erased or not is_small(own.values.items()):
-                began_s = point.clock()
-                return await self.backend.begin(deadline), began_s
-        # Otherwise the id from `begin` will do, while it is recent.
-        if self._commit_id is not None:
+        has_expiries = False
+        for _, own in written:
+            if own.erased or not is_small(own.values.items()):
+                return await self._new_start(point, deadline)
+            if own.expiries and not keeps_expiry:
+                has_expiries = True
+
+        # Otherwise the transaction's id will do, while it is recent.
+        if not has_expiries and self._commit_id is not None:
             _, requested_s = self._commit_id
             if point.clock() - requested_s < IDS_S:
                 return self._commit_id
-        return await self.backend.commit_id(deadline)
+
+        start = partial(self._new_start, point) if has_expiries else backend.commit_id
+        if (not has_expiries and backend.has_commit_id()) or self._as_is or not self._must_keep(written):
+            return await start(deadline)
+        from nokv.client.txn.keeping import read_ahead
+
+        await backend.deadlines.on_loop()
+        started, self._read_ahead = await together(start(deadline), read_ahead(backend, written, known, deadline))
+        return started
+
+    async def _new_start(self, point: ReadPoint, deadline: float) -> tuple[Hold, float]:
+        """Return a new timestamp, and the time at which it was requested."""
+        began_s = point.clock()
+        return await self.backend.begin(deadline), began_s
 
     async def _commit_with_restarts(
         self, commit: Commit, written: Written, reads: ReadSet | None, deadline: float
@@ -790,7 +820,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if self._as_is:
             return Kept(commit._replace(declared_ts=Declarations.of(backend).known.timestamp))
         lasting = self._lasting or {}
-        return await kept(backend, commit, written, self._versions, lasting, deadline, may_assume=may_assume)
+        return await kept(
+            backend, commit, written, self._versions, lasting, self._read_ahead, deadline, may_assume=may_assume
+        )
 
     async def _explains_refusal(self, written: Written, deadline: float) -> bool:
         from nokv.client.declarations import Declarations

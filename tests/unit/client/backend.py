@@ -31,6 +31,9 @@ class Backend(Stores):
     async def begin(self, deadline):
         return self._hold("begin")
 
+    def has_commit_id(self):
+        return True
+
     async def commit_id(self, deadline):
         return self._hold("id"), now()
 
