@@ -16,13 +16,20 @@ class JoinedCall:
         self._task: asyncio.Task[None] | None = None
 
     async def __call__(self) -> None:
+        while True:
+            task = self._running()
+            if not task.done():
+                await asyncio.wait([task])  # Cancelling one caller must not end it.
+            if not task.cancelled():  # A program may cancel all tasks that it finds, and then make further calls.
+                return task.result()
+
+    def _running(self) -> asyncio.Task[None]:
+        """Return the task of the call that is under way, or of a new one."""
         task, loop = self._task, asyncio.get_running_loop()
         if task is None or task.done() or task.get_loop() is not loop:  # A directory may outlive an event loop.
             task = self._task = asyncio.Task(self._function(), loop=loop, eager_start=self._begins_at_once)
             task.add_done_callback(_retrieve_error)
-        if not task.done():
-            await asyncio.wait([task])  # Cancelling one caller must not end it.
-        task.result()
+        return task
 
 
 def _retrieve_error(task: asyncio.Task[None]) -> None:
