@@ -185,6 +185,8 @@ def _answer(calls: list[_Call], outcomes: list[Any]) -> None:
 
 async def _add_in_transaction(increments: list[Increment], declared: Any, txn: Any) -> list[Any]:
     outcomes = []
+    space, key, _, _ = increments[0]  # They all have the same key.
+    txn._expect_rewrite(space, key)
     for space, key, addition, ttl_ms in increments:
         try:
             outcomes.append(

@@ -254,6 +254,12 @@ def test_concurrent_increments_of_a_declared_counter_share_a_commit():
         assert await hits.increment("home") == 32
         assert await indexed.index("count").scan(prefix=32) == [("home", 32)]
         assert await db.backend.sender.pool.tracer.of(partial(hits.increment, "home")) == 2
+        assert await db.backend.sender.pool.tracer.of(partial(hits.increment, "home"), is_idle=True) == 2
+
+        await indexed.touch("home", ttl_ms=60_000)
+        assert await asyncio.gather(hits.increment("home"), hits.increment("home", ttl_ms=5)) == [35, 36]
+        assert await db.backend.sender.pool.tracer.of(partial(hits.increment, "home"), is_idle=True) == 2
+        assert 50_000 < await hits.ttl("home") < 60_000
 
     play(script)
 
