@@ -331,6 +331,10 @@ class Backend(ABC):
         """Make a named family refuse every write whose `Commit.declared_ts` was taken before this call."""
         raise self._no_families()
 
+    async def raise_fence(self, space: Keyspace, deadline: float) -> None:
+        """Like `fence` for a family that has one already, but do not wait for the writes that hold their locks."""
+        raise self._no_families()
+
     async def check_can_fence(self, deadline: float) -> None:
         """Raise unless `fence` is possible."""
         raise self._no_families()

@@ -34,7 +34,7 @@ from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import FOR_LONG, Oracle
 from nokv.client.txn.reads import Reader, Tail, scan_flags
-from nokv.client.txn.waves import waves_of
+from nokv.client.txn.waves import TimeLimit, waves_of
 from nokv.cluster.keyspace import (
     PLAIN,
     PLAIN_NAME,
@@ -427,6 +427,12 @@ class ClusterBackend(Backend):
         from nokv.client.txn.fences import fence
 
         await fence(self.sender, self.oracle, self.steps, space.bounds(b"", b""), deadline)
+
+    async def raise_fence(self, space: Keyspace, deadline: float) -> None:
+        from nokv.client.txn.fences import raise_fence
+
+        limit = TimeLimit(self.deadlines, deadline)
+        await raise_fence(self.sender, self.oracle, self.steps, space.bounds(b"", b""), limit)
 
     async def check_can_fence(self, deadline: float) -> None:
         """Raise PreconditionFailed unless every store is known to run a release that can read a fence."""

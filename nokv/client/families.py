@@ -92,11 +92,15 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
 
         # The family may be declared, and then its declaration goes with it.
         hidden = catalog.find(RECORDS_FAMILY)
+        row = hidden.wrap(declaration_key(dropped.name))
+        (declaration,) = await backend.read_keys([row], hold.timestamp, deadline, follower=False)
         writes += [(hidden.wrap(key(dropped.name)), None) for key in (declaration_key, expiry_mark_key)]
         try:
             await backend.commit(commit._replace(writes=sorted(writes), declared_ts=hold.timestamp), deadline)
         except NotFound as error:  # It has been fenced since this attempt began.
             raise too_old(CATALOG_KEY) from error
+        if declaration is not None:  # Its handles could otherwise raise the counter of a later family of this name.
+            await backend.raise_fence(hidden, backend.deadlines.deadline(None))
         return catalog
 
     with Restarts(backend) as restarts:

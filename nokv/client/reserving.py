@@ -9,6 +9,7 @@ from nokv.api.hidden import counter_key
 from nokv.api.numeric import Addition
 from nokv.client.backend import Backend, Scan
 from nokv.client.declarations import Declarations
+from nokv.cluster.keyspace import Keyspace
 from nokv.errors import NotFound
 
 
@@ -19,7 +20,7 @@ async def reserve(family: Any, additions: Sequence[Addition]) -> tuple[bytes | N
     None, the caller needs a transaction."""
     backend: Backend = family.backend
     deadline = backend.deadlines.deadline(None)
-    adding = asyncio.ensure_future(_add(backend, family.name, additions, deadline))
+    adding = asyncio.ensure_future(_add(backend, family._space, additions, deadline))
     reading = asyncio.ensure_future(_last_keys(family, deadline))
     try:
         return await asyncio.gather(adding, reading)
@@ -28,12 +29,15 @@ async def reserve(family: Any, additions: Sequence[Addition]) -> tuple[bytes | N
         reading.cancel()
 
 
-async def _add(backend: Backend, name: str, additions: Sequence[Addition], deadline: float) -> bytes | None:
+async def _add(backend: Backend, space: Keyspace, additions: Sequence[Addition], deadline: float) -> bytes | None:
+    """The counter belongs to a name, which may have passed to another family. The client either knows that, or is
+    refused, because a drop raises the fence of the hidden family."""
     declarations = Declarations.of(backend)
-    if (hidden := await declarations.hidden(deadline)) is not None:
-        key = hidden.wrap(counter_key(name))
+    known = declarations.known if declarations.governs(space) else await declarations.reload(deadline)
+    if known.hidden is not None and space.id in known.ids:
+        key = known.hidden.wrap(counter_key(space.name))
         with contextlib.suppress(NotFound):  # The hidden family has a newer fence.
-            return await backend.add(key, additions, None, deadline, declarations.known.timestamp)
+            return await backend.add(key, additions, None, deadline, known.timestamp)
     return None
 
 

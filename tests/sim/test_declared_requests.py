@@ -304,3 +304,16 @@ def test_writers_of_different_records_do_not_conflict():
         assert commits == 4 * 5 * 2
 
     play(script)
+
+
+def test_the_drop_of_a_declared_family_disturbs_no_write_to_another():
+    async def script(stage: Stage) -> None:
+        _, items = await divided(stage, ["group"])
+        items, other = await declare_items(await stage.client(), []), await stage.client()
+        for key, write in enumerate((items.add, partial(items.put, 21), lambda _: items.patch(1, group="b")), 20):
+            await other.declare("notes", key=int, value=str)
+            await other.drop_family("notes")
+            await write(Item(key, "b", 1))
+        assert await items.index("group").scan(prefix="b", values=False) == [1, 20, 21]
+
+    play(script)

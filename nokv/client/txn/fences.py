@@ -27,13 +27,18 @@ async def fence(sender: Sender, oracle: Oracle, steps: Steps, family: KeyRange, 
     await check_can_fence(sender, limit.deadline)
 
     # 1. Raise the fence in every region. From then on, no stale transaction gets a new lock.
-    fence_ts = await oracle.timestamp(limit.deadline, UNREAD_MS)
-    await _walk(sender, steps, family, partial(Fence, fence_ts), limit)
+    await raise_fence(sender, oracle, steps, family, limit)
 
     # 2. Wait for the locks that such transactions have already. They all began before this timestamp. The locks of
     # later transactions do not count, so busy writers cannot prolong the wait.
     before_ts = await oracle.timestamp(limit.deadline, UNREAD_MS)
     await _walk(sender, steps, family, partial(CheckLocks, before_ts), limit)
+
+
+async def raise_fence(sender: Sender, oracle: Oracle, steps: Steps, family: KeyRange, limit: TimeLimit) -> None:
+    """Give each region of the family a fence at a new timestamp."""
+    fence_ts = await oracle.timestamp(limit.deadline, UNREAD_MS)
+    await _walk(sender, steps, family, partial(Fence, fence_ts), limit)
 
 
 async def _walk(

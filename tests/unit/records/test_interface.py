@@ -182,6 +182,21 @@ async def test_an_index_of_a_dropped_family_does_not_answer_for_its_successor(st
             await listed(board.scan(values=False))
 
 
+@pytest.mark.parametrize("has_reloaded", [False, True])
+async def test_an_add_to_a_dropped_family_takes_no_numbers_from_its_successor(stores, has_reloaded):
+    db, other = await stores.open(), await stores.open()
+    await resolved(db.declare("notes", key=int, value=str))  # The first declaration of all would renew the fences.
+    dropped = await declare_issues(db)
+    await resolved(other.drop_family("issues"))
+    issues = await declare_issues(other)
+    if has_reloaded:
+        await resolved((await declare_issues(db)).put(-1, issue(-1)))
+    for number in (0, 5000):
+        with pytest.raises(nokv.NotFound):
+            await resolved(dropped.add(issue(number)))
+    assert await resolved(issues.add(issue(0))) == 1
+
+
 async def test_a_dropped_family_takes_its_declaration_with_it(db):
     issues = await declare_issues(db)
     await resolved(issues.add(issue(1)))
