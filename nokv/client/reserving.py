@@ -45,6 +45,8 @@ async def _last_keys(family: Any, deadline: float) -> list[bytes]:
     """Return the last key in a list. The last region is tried alone first, as a scan of several needs a timestamp."""
     backend, space = family.backend, family._space
     *others, (low, high) = backend.known_parts(*space.bounds(b"", b""))
-    if others and (pairs := await backend.scan_newest(Scan(low, high, reverse=True, limit=1, values=False), deadline)):
+    # Unlike the handle's scan, this does not wait for recent declarations. The commit of the record checks them.
+    pairs = await backend.scan_newest(Scan(low, high, reverse=True, limit=1, values=False), deadline)
+    if pairs is not None and (pairs or not others):
         return [space.unwrap(key) for key, _ in pairs]
     return list(await family.scan(reverse=True, limit=1, values=False))

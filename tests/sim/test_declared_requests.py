@@ -174,6 +174,15 @@ def test_most_adds_take_one_request_and_those_that_reserve_numbers_two(stride):
     assert found.count(1) >= 11 and max(found) == 2
 
 
+def test_an_idle_add_that_reserves_numbers_waits_for_ids_but_not_for_declarations():
+    async def script(stage: Stage) -> None:
+        db, _ = await divided(stage, ["group"])
+        items = await declare_items(db, [])
+        assert await db.backend.sender.pool.tracer.of(partial(items.add, Item(0, "b", 1)), is_idle=True) == 3
+
+    play(script)
+
+
 def test_an_add_takes_two_requests_in_a_family_of_several_regions():
     async def script(stage: Stage) -> None:
         db, items = await divided(stage, ["group"])
