@@ -37,7 +37,7 @@ def obstacles(name: str) -> list[str]:
         return [f"it is a copy from {origins[0]}"]
     if module not in _sources():  # a wheel may lack the source of a compiled module
         return []
-    declaration = rf'\n(cdef |    )(Py_ssize_t|size_t|u?int64_t) {constant}( = |\n| ")'  # also one of a C header
+    declaration = rf'\n(cdef |    )(Py_ssize_t|size_t|u?int64_t) {constant}( = |\n| +#| ")'  # also one of a C header
     if compiled and not re.search(declaration, _declarations(module)):
         return ["it is not a C variable of 64 bits"]
 
