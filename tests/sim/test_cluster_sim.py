@@ -41,7 +41,7 @@ def test_seeds(seed: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", rest_at_night(range(0, CI_SEEDS, 10), in_gate=2))
+@pytest.mark.parametrize("first", rest_at_night(range(0, CI_SEEDS, 10), in_gate=1))
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 10):
         if seed not in SHORT_SEEDS:

@@ -726,8 +726,8 @@ def test_the_liveness_mode_finds_a_planted_bug(name: str) -> None:
             LivenessSim(seed).run()
 
 
-@pytest.mark.long(ci=True)
 @pytest.mark.timeout(900)
-def test_the_majority_of_an_etcd_cluster_serves() -> None:
-    for seed in range(100):
+@pytest.mark.parametrize("first", rest_at_night(range(0, 100, 25), in_gate=1))
+def test_the_majority_of_an_etcd_cluster_serves(first: int) -> None:
+    for seed in range(first, first + 25):
         etcd_liveness.simulate(seed)

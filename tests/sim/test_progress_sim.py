@@ -8,6 +8,7 @@ from tests.sim.seeds import first_found, run_seed
 
 SEEDS = 300
 CI_SEEDS = 10
+SLOWEST_MUTANT = "calls_take_no_turns"  # Finding it takes three times as long as finding all others.
 DEADLOCK_SEEDS = (182, 470, 576, 596)
 """In these, a commit that repeats its reads meets an earlier one that waits for its primary key."""
 
@@ -19,9 +20,10 @@ def test_seeds(seed):
     assert outcome.report, f"{outcome.violation}{outcome.error}\nreplay: python -m tests.sim progress --seeds {seed}"
 
 
-@pytest.mark.long(ci=True)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", PROGRESS_MUTANTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.long(ci=name != SLOWEST_MUTANT)) for name in PROGRESS_MUTANTS]
+)
 def test_planted_bugs_are_found(name):
     found = first_found("progress", name, range(SEEDS))
     assert any(text in found.violation for text in ("a long call", "short call", "write has", "took more than")), found
