@@ -419,6 +419,8 @@ class _Work:
     async def _build(self, txn: Any, declaration: Declaration) -> Declaration:
         """Check the next records, and write their entries. The writers keep those of the records that change
         meanwhile."""
+        if not declaration.cursor:
+            await self._remove_early_entries(txn, declaration)
         rows, expiries = await self._rows(txn, declaration.cursor, None)
         if not rows:
             return completed(declaration)
@@ -442,6 +444,14 @@ class _Work:
         entries = changes.writes
         self._put(txn, map(itemgetter(0, 1), entries), list(map(itemgetter(2), entries)), self._hidden)
         return replace(declaration, cursor=rows[-1][0] + b"\0", done=declaration.done + len(rows))
+
+    async def _remove_early_entries(self, txn: Any, declaration: Declaration) -> None:
+        """Empty the indexes whose build begins. Until the announcement, some writers have made entries for them, and
+        others may have changed the same records without knowing of those."""
+        for index in declaration.indexes_in(State.BUILDING):
+            prefix = index_prefix(self._name, index.number)
+            if await listed(txn.scan(prefix=prefix, limit=1, values=False, family=self._hidden)):
+                txn.delete_range(prefix=prefix, family=self._hidden)
 
     async def _duplicates(
         self, txn: Any, keeper: Keeper, plans: list[IndexPlan], rows: list[Row], first: Duplicate
