@@ -25,9 +25,7 @@ from bench.harness.sqlite import Sqlite
 SMALL_RECORDS, LARGE_RECORDS = 10_000, 3_000_000
 LARGE_COLUMNS = [("dataclass", "plain", "blocking"), ("pydantic", "shared", "asyncio")]
 """A large column takes minutes, so the manual has only these two, which differ in everything."""
-BATCH, PAGE = 1000, 20
-CALLS_MIN, RECORDS_PER_CALL = 2000, 100
-"""A large store gets more calls. Otherwise a step would mostly show what either store does once after a load."""
+CALLS, BATCH, PAGE = 2000, 1000, 20
 RECORDS_PER_PROJECT = 1000
 FIELDS = {"id": int, "project": str, "status": str, "assignee": int, "email": str, "title": str, "labels": list[str]}
 CLASSES: dict[str, Any] = {
@@ -184,17 +182,16 @@ def program(kind: Any, total: int, store: NokvTracker | SqliteTracker) -> Iterat
     def step(name: str, call: Callable[[Any], Any], arguments: list[Any], operations: int = 0) -> Step:
         return Step(name, operations or len(arguments), lambda: store.each(call, arguments))
 
-    for part in itertools.batched(batches(total), 50, strict=False):
+    for batch in batches(total):
         for family in "issues", "reports":
-            store.each(partial(store.load, family), [list(itertools.chain.from_iterable(part))])
+            store.each(partial(store.load, family), [batch])
     # Each part of the load is a trial of its own, so that the records need not all be in memory.
     for part in itertools.batched(batches(total), 100, strict=False):
         yield step("load with an index on a list", partial(store.load, "tagged"), list(part), sum(map(len, part)))
 
-    calls = max(CALLS_MIN, total // RECORDS_PER_CALL)
-    new = make_issues(kind, range(total + 1, total + 1 + calls), total)
-    numbers = random.Random(1).sample(range(1, total + 1), min(calls, total))
-    projects = [issue.project for issue in new[: calls // 4]]
+    new = make_issues(kind, range(total + 1, total + 1 + CALLS), total)
+    numbers = random.Random(1).sample(range(1, total + 1), min(CALLS, total))
+    projects = [issue.project for issue in new[:500]]
     changed = [make_issues(kind, range(number, number + 1), total, "review")[0] for number in numbers]
     for issue in new:
         issue.id = 0
@@ -207,7 +204,7 @@ def program(kind: Any, total: int, store: NokvTracker | SqliteTracker) -> Iterat
     for batch in batches(min(total, 100_000), "open"):
         store.each(partial(store.load, "issues"), [batch])
     yield step("count a prefix after a rewrite", store.count, projects)
-    yield Step("build an index", total + calls, store.build)
+    yield Step("build an index", total + CALLS, store.build)
 
 
 def main() -> None:
