@@ -362,6 +362,8 @@ class _Work:
         async def note(txn: Any) -> None:
             stored = await self._read(txn)
             if stored is not None and stored.announced < declaration.revision <= stored.revision:
+                # This read fails if the family was dropped. The declaration is then that of another one of its name.
+                await resolved(txn.get(b"", family=self._family))
                 self._write(txn, replace(stored, announced=declaration.revision))
 
         await run(self._db, note)
