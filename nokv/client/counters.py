@@ -148,11 +148,13 @@ class Counters:
         """Like `_add_in_store`, if every possible sum fits the declaration. A transaction finds the reason of a
         refusal."""
         _, _, handle = counter
-        _, key, addition, _ = increments[0]
+        _, key, addition, ttl_ms = increments[0]
         declarations = handle.backend.declarations
         if declarations is None or addition.format is not CounterFormat.INT64:
             return None
-        if declarations.has_int_values(handle._space) and (declared_ts := declarations.admit(handle, key, ANY_INT64)):
+        if not declarations.has_int_values(handle._space):
+            return None
+        if declared_ts := declarations.admit(handle, key, ANY_INT64, ttl_ms):
             with contextlib.suppress(NotFound):  # The family has a newer fence, or was dropped.
                 return await self._add_in_store(counter, increments, declared_ts)
         return None

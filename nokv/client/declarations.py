@@ -49,6 +49,14 @@ class Known:
         keeper = self.keepers.get(space.id)
         return keeper is not None and not keeper.notes_expiry and any(plan.is_ready for plan in keeper.indexes)
 
+    def needs_expiry_mark(self, space: Keyspace) -> bool:
+        """Return True if `allow_expiry` must come before a record of the family gets a time to live.
+
+        A dropped index counts too, because `never_expires` is true for a client that does not know of the drop."""
+        keeper = self.keepers.get(space.id)
+        declaration: Any = None if keeper is None else keeper.declaration
+        return declaration is not None and bool(declaration.indexes) and space.id not in self.may_expire
+
 
 class Declarations:
     """The declarations of one backend. Any thread may read `known`, which is replaced as a whole."""
@@ -144,11 +152,13 @@ class Declarations:
         declaration: Any = None if keeper is None else keeper.declaration
         return declaration is not None and declaration.schema.value.form == "int"
 
-    def admit(self, handle: Any, key: bytes, value: bytes) -> int:
+    def admit(self, handle: Any, key: bytes, value: bytes, ttl_ms: int | None) -> int:
         """Return the `declared_ts` with which `handle` may write this record as it is, without the stored one.
 
         Return 0 if anything stands against that. A transaction then finds the reason."""
         known = self.known
+        if ttl_ms is not None and known.needs_expiry_mark(handle._space):
+            return 0
         keeper = known.keepers.get(handle._space.id)
         with contextlib.suppress(NotFound, SchemaMismatch, UsageError):
             check_version(keeper, handle._space.name, handle._version)

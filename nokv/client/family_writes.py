@@ -89,7 +89,7 @@ class FamilyWrites:
 
         backend: ClusterBackend = self._backend  # type: ignore[assignment]  # Only a cluster has declarations.
         handle, (key, value) = self._handle, pair
-        if declared_ts := Declarations.of(backend).admit(handle, handle._space.unwrap(key), value):
+        if declared_ts := Declarations.of(backend).admit(handle, handle._space.unwrap(key), value, ttl_ms):
             with contextlib.suppress(NotFound, UsageError):
                 return await backend.put_one_by_value(pair, ttl_ms, deadline, declared_ts)
         return False

@@ -120,8 +120,7 @@ async def _declarations_for(backend: Backend, commit: Commit, written: Written, 
     declarations = Declarations.of(backend)
     known = declarations.known
     for space, own in written if commit.expiries else ():
-        keeper = known.keepers.get(space.id)
-        if own.expiries and keeper is not None and keeper.indexes and space.id not in known.may_expire:
+        if own.expiries and known.needs_expiry_mark(space):
             known = await declarations.allow_expiry(space, deadline)
     return known
 

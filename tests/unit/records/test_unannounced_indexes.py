@@ -1,6 +1,7 @@
-"""Until a new index is announced, some writers keep it and others do not. Its build must not rely on their entries."""
+"""Until a change of the indexes is announced, some writers know of it and others do not."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import pytest
 
@@ -15,8 +16,17 @@ class User:
     name: str
 
 
+class Key(NamedTuple):
+    page: str
+    day: int
+
+
 class Killed(Exception):
     pass
+
+
+def die(*_arguments):
+    raise Killed
 
 
 async def declare(db, **indexes):
@@ -26,9 +36,6 @@ async def declare(db, **indexes):
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("unique", "is_emptied"), [(False, False), (True, False), (False, True)])
 async def test_no_entry_is_left_of_a_record_that_an_earlier_writer_has_changed(stores, monkeypatch, unique, is_emptied):
-    def die(*_arguments):
-        raise Killed
-
     index = nokv.Index("name", unique=unique)
     earlier = await declare(await stores.open())
     await resolved(earlier.put(1, User(1, "Ada")))
@@ -44,3 +51,43 @@ async def test_no_entry_is_left_of_a_record_that_an_earlier_writer_has_changed(s
     users = await declare(builder, name=index)
     await resolved(users.put(2, User(2, "Bea")))
     assert await listed(users.index("name").scan(values=False)) == ([2] if is_emptied else [2, 1])
+
+
+@pytest.mark.parametrize("stores", ["cluster-asyncio"], indirect=True)
+@pytest.mark.parametrize("way", ["put", "put_many", "increment"])
+async def test_an_earlier_writer_keeps_an_expiry_that_was_set_after_the_drop_of_the_last_index(
+    stores, monkeypatch, way
+):
+    async def hits():
+        return await (await stores.open()).declare("hits", key=Key, value=int, indexes={"day": "day"})
+
+    key, earlier, dropper = Key("home", 1), await hits(), await hits()
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(procedures._Work, "_announce", die)
+        await dropper.drop_index("day")
+
+    later = (await (await stores.open()).family("hits")).typed(key=Key, value=int)
+    await later.put(Key("other", 1), 1)  # Its client now knows of the drop.
+    await getattr(later, way)(*([[(key, 1)]] if way == "put_many" else [key, 1]), ttl_ms=3_600_000)
+    assert await earlier.increment(key) == 2
+    assert await later.ttl(key) is not None
+
+
+@pytest.mark.sample(3)
+async def test_the_announcement_for_a_dropped_family_does_not_count_for_a_new_one_of_its_name(stores, monkeypatch):
+    slow, other = await stores.open(), await stores.open()
+    run = procedures.run
+
+    async def replace_the_family_first(db, step):
+        if step.__name__ == "note":
+            monkeypatch.setattr(procedures, "run", run)
+            await resolved(other.drop_family("users"))
+            with monkeypatch.context() as patch, pytest.raises(Killed):
+                patch.setattr(procedures._Work, "_announce", die)
+                await declare(other, name="name")
+        return await run(db, step)
+
+    monkeypatch.setattr(procedures, "run", replace_the_family_first)
+    with pytest.raises(nokv.NotFound):
+        await declare(slow)
+    assert (await procedures.read_declaration(other, "users")).announced == 0
