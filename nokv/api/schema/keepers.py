@@ -3,6 +3,7 @@
 import copy
 import functools
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from nokv._ext.typed.entries import FIELDS_IN_INDEX_MAX, IndexPlan, Keeper
@@ -11,7 +12,7 @@ from nokv._ext.typed.parts import Part
 from nokv.api.hidden import DECLARATIONS, EXPIRY_MARKS, index_prefix
 from nokv.api.schema.codec import damaged, decode_declaration
 from nokv.api.schema.layouts import layout_codec, part_for
-from nokv.api.schema.model import SCALARS, Declaration, Definition, Phase, State
+from nokv.api.schema.model import SCALARS, Declaration, Definition, Phase, Schema, State, Type
 from nokv.api.schema.paths import Paths, Place
 from nokv.api.schema.unknown import lacks_fields
 from nokv.errors import NoKVError, NotFound, NotSupported, SchemaMismatch, UsageError
@@ -63,12 +64,14 @@ def keeper_for(family: str, declaration: Declaration) -> Keeper:
     key_reader = FieldReader([paths.column(paths.place(name)) for name in schema.key_fields])
     is_tuple_of_one = schema.key.is_tuple and len(schema.key_fields) == 1
     is_json = schema.value.form == "json"
+    has_enums = any(each.members for layout in (schema.key, schema.value) for each in layout.type.nested())
+    indexed = Paths(_with_any_members(schema)) if has_enums else paths
     return Keeper(
         family,
         declaration,
         indexes=[
-            index_plan(paths, index.definition, index_prefix(family, index.number), is_ready=index.state is State.READY)
-            for index in declaration.indexes_in(State.BUILDING, State.READY)
+            index_plan(indexed, each.definition, index_prefix(family, each.number), is_ready=each.state is State.READY)
+            for each in declaration.indexes_in(State.BUILDING, State.READY)
             if not declaration.outdated  # The indexes are built after an upgrade.
         ],
         kind=paths.kind_of(schema.value.type) if is_json else None,
@@ -79,6 +82,20 @@ def keeper_for(family: str, declaration: Declaration) -> Keeper:
         is_covered=lambda known: not lacks_fields(known, schema.value.type),
         refusal=_upgrading(family, declaration.version) if declaration.outdated else None,
     )
+
+
+def _with_any_members(schema: Schema) -> Schema:
+    """Return a schema in which each enum is a plain str or int, which has the same entries.
+
+    Until a new member is announced, a writer that does not know it may have to remove the entries of a record that
+    has it. The keeper's check, and not the index, refuses a new value that is no member."""
+
+    def widened(kind: Type) -> Type:
+        fields = tuple(replace(each, type=widened(each.type)) for each in kind.fields)
+        return replace(kind, items=kind.items and widened(kind.items), fields=fields, members=())
+
+    key, value = (replace(layout, type=widened(layout.type)) for layout in (schema.key, schema.value))
+    return replace(schema, key=key, value=value)
 
 
 def index_places(paths: Paths, definition: Definition) -> list[Place]:

@@ -1,11 +1,13 @@
 """Until a change of the indexes is announced, some writers know of it and others do not."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
+from enum import Enum
 from typing import NamedTuple
 
 import pytest
 
 import nokv
+from nokv._ext.typed.rows import encode_int
 from nokv.api.schema import procedures
 from nokv.api.schema.driving import listed, resolved
 
@@ -91,3 +93,34 @@ async def test_the_announcement_for_a_dropped_family_does_not_count_for_a_new_on
     with pytest.raises(nokv.NotFound):
         await declare(slow)
     assert (await procedures.read_declaration(other, "users")).announced == 0
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("stores", ["shared-blocking", "cluster-asyncio"], indirect=True)  # They have several writers.
+@pytest.mark.parametrize("values", [(1, 2), ("cafe", "caf\u00e9")], ids=["int", "str"])
+async def test_an_earlier_writer_removes_the_entries_of_a_new_member_of_an_enum(stores, monkeypatch, values):
+    def die(*_arguments):
+        raise Killed
+
+    def place_with(*members):
+        kind = Enum("Kind", {f"KIND_{number}": member for number, member in enumerate(members)})
+        return make_dataclass("Place", [("id", int), ("kind", kind), ("others", list[kind])]), list(kind)
+
+    async def declare_places(db, place):
+        return await resolved(db.declare("places", key="id", value=place, indexes={"kind": "kind", "other": "others"}))
+
+    (old_place, (old_kind,)), (new_place, (_, new_kind)) = place_with(values[0]), place_with(*values)
+    earlier = await declare_places(await stores.open(), old_place)
+    await resolved(earlier.put(1, old_place(1, old_kind, [])))
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(procedures._Work, "_announce", die)
+        await declare_places(await stores.open(), new_place)
+
+    later = (await resolved((await stores.open()).family("places"))).typed(key=int, value=new_place)
+    await resolved(later.put(1, new_place(1, new_kind, [new_kind])))
+    await resolved(earlier.delete(1))
+
+    places = await declare_places(await stores.open(), new_place)
+    assert [await resolved(places.index(name).count()) for name in ("kind", "other")] == [0, 0]
+    with pytest.raises(nokv.UsageError):
+        await resolved(places.raw.put(encode_int(1), b'{"id":1,"kind":3,"others":[]}'))
